@@ -235,8 +235,6 @@ async def _fit(
                 assert isinstance(trainer, Trainer)
                 workers.callback(trainer.close)
                 trainer.notices.add(*unused, *notices.of_devices(devices, {p.device for p in trainer.parameters()}))
-                if node.worker.model_step >= genesis.training.steps:
-                    trainer.notices.add(notices.FINISHED)
                 trainer.notices.send_to(printed.add)
                 if node.site is not None:
                     node.site.show_notes(printed.add)
@@ -251,6 +249,8 @@ async def _fit(
                     break
                 workers.close()
                 unflatten(model)
+            if not has_trained:  # Only now is it certain that the members have added no steps.
+                trainer.notices.add(notices.FINISHED)
             if result is not None and not result.certified:  # else the node has saved it
                 save_final(home, genesis, plain, node.worker.model_step, compact=False)  # for a strict load_state_dict
         except Exception as error:

@@ -131,7 +131,7 @@ class AttachSession:
             listeners = self.swapper.hide, self.step, self._other, self._validation.averaging, self._observer
             self._memories = Memories(replaced=brought != self.changes.outcome)
             self._healer = Healer(model, self.changes, ranks, backend.warn)
-            steps = Steps(model.module, self.attached, *listeners, self._memories, self._healer)
+            self._steps = steps = Steps(model.module, self.attached, *listeners, self._memories, self._healer)
             for following in (balancing.attached(), self._validation.following(), hooks.on_optimizers(steps)):
                 cleanup.enter_context(following)
             self._cleanup, self.inside, self.evaluator.entered = cleanup.pop_all(), True, True
@@ -163,7 +163,7 @@ class AttachSession:
                 self._healer.heal(ends_round=bool(ends_round))
                 backend.flaw = self._healer.failure
                 if ends_round:
-                    backend.take_rates(plain)
+                    backend.take_rates(self._steps.rates())
                 with self._observed(ends_round=bool(ends_round)), self._memories.moving():
                     self._advance(partial(self.backend.exchange, trains=True))
             if self.position.stepped:

@@ -34,10 +34,7 @@ from p2pnode.training.optimizers.soundness import unsound_parameters
 from p2pnode.training.parameters.flat_model import is_finite
 from p2pnode.training.parameters.normalisation import running_statistics
 from p2pnode.training.parameters.sharded import local
-from p2pnode.training.parameters.tensors import is_dense
-
-SMALL_BUFFER = 2**16
-"""A buffer of at most so many numbers is kept from the start, and a larger one once training has changed it."""
+from p2pnode.training.parameters.tensors import is_dense, small_buffers
 
 COLLAPSE = 2**10
 """A scale has collapsed if it is this many times smaller than when it was last stable."""
@@ -60,7 +57,8 @@ class _Scale:
 class Healer:
     """Heals this process's part of a script's state. All ranks of the script must make the same calls.
 
-    It keeps one copy of the personal layers, the running statistics and the small buffers, on the CPU.
+    It keeps one copy of the personal layers, the running statistics and the `small_buffers`, on the CPU. A larger
+    buffer joins them once training has changed it.
 
     Args:
         changes: knows which further buffers and frozen parameters the training changes.
@@ -77,7 +75,7 @@ class Healer:
         self._model, self._changes, self._ranks, self._warn = model, changes, ranks, warn
         self._groups = WeakKeyDictionary[Optimizer, list[dict[str, float]]]()
         self._scales = WeakKeyDictionary[GradScaler, _Scale]()
-        self._small = {name for name, each in model.module.named_buffers() if each.numel() <= SMALL_BUFFER}
+        self._small = set(small_buffers(model.module))
         self.failure: str | None = None
         self._rounds = self._unsound_rounds = 0
         self._last_reset, self._was_reset = "", False

@@ -8,7 +8,6 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
-from torch.optim import Optimizer
 
 from p2pnode.findings import Finding
 from p2pnode.node.rounds.scores.claims import Score
@@ -131,8 +130,8 @@ class Backend:
         """Returns the `Position.global_step` after the step that was counted last."""
         return 0
 
-    def take_rates(self, optimizers: Sequence[Optimizer]) -> None:
-        """Reads the learning rates of the optimizers whose step has just ended a round, before `exchange`."""
+    def take_rates(self, rates: Sequence[tuple[float, float]]) -> None:
+        """Takes each group's learning rate in the last step of a round, with its initial one, before `exchange`."""
 
     def take_reading(self, reading: "Reading") -> None:
         """Takes the gradient sizes and the written tensors of the round that has just ended, before `exchange`.

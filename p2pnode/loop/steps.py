@@ -4,7 +4,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import TypeAlias
+from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
 from torch import Tensor, nn
@@ -108,6 +108,23 @@ class Steps:
         An optimizer joins it when the attached one steps again after it.
         """
         self._ended = 0
+        self._rates = WeakKeyDictionary[Optimizer, list[tuple[Any, Any]]]()
+
+    def rates(self) -> list[tuple[float, float]]:
+        """Returns the rate and the initial rate of each group that has stepped since the last call, at its last step.
+
+        They were noted before the step, since a trainer's callback hears of a step only after the scheduler's.
+        """
+        noted, self._rates = list(self._rates.values()), WeakKeyDictionary()
+        return [(float(rate), float(initial)) for groups in noted for rate, initial in groups]
+
+    def _note_rates(self, optimizer: Optimizer) -> None:
+        # A rate may be a tensor on a GPU, so it is not read yet.
+        default = getattr(optimizer, "defaults", {}).get("lr")
+        pairs = ((group.get("lr"), group.get("initial_lr", default)) for group in optimizer.param_groups)
+        self._rates[optimizer] = [
+            (rate, initial) for rate, initial in pairs if rate is not None and initial is not None
+        ]
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Notes that an optimizer of the process is about to step, which may happen inside the step of its wrapper."""
@@ -117,6 +134,7 @@ class Steps:
             if not self._trains(optimizer):
                 return
         self._before()
+        self._note_rates(optimizer)
         if self._memories is not None:
             self._memories.before_step(optimizer)
         if self._healer is not None:
@@ -152,6 +170,7 @@ class Steps:
         yield
         if ended == self._ended:
             self._before()
+            self._note_rates(plain)
             self._stepped(plain)
 
     def _trains(self, optimizer: Optimizer) -> bool:

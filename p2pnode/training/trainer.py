@@ -46,6 +46,7 @@ from p2pnode.training.parameters.normalisation import (
     recomputed_norm_stats,
     running_statistics,
 )
+from p2pnode.training.parameters.tensors import small_buffers
 from p2pnode.training.parameters.transfers import CHUNK, Scaling, Transfers
 from p2pnode.training.run_ahead import RunAhead
 from p2pnode.training.tasks.registry import TASKS
@@ -175,6 +176,7 @@ class Trainer:
         self._watch = DivergenceWatch(self._model.vector)
         self._start = self._model.exchanged, self._model.personal
         """The model at which the last `add_update` began."""
+        self._first_buffers = {name: each.to(CPU, copy=True) for name, each in small_buffers(module).items()}
         self._vocabulary = vocabulary(module)
         self.notices.add(*self._unused(module))
         self.private = private
@@ -569,6 +571,7 @@ class Trainer:
             yield
         except NonFinite:
             self.abandon_step()
+            self._reset_unsound_buffers()
             self._failures += 1
             if self._failures == FAILURES_MAX:
                 self._optimiser.forget()
@@ -578,6 +581,17 @@ class Trainer:
                 )
             raise
         self._failures = 0
+
+    def _reset_unsound_buffers(self) -> None:
+        """Gives each buffer that a failed step has left with NaN or infinity its first values, as a restart would."""
+        statistics = {id(each) for layer in self._model.norm_layers for each in layer.buffers()}  # see `calibrate`
+        for name, buffer in small_buffers(self._model.module).items():
+            first = self._first_buffers.get(name)
+            if first is None or first.shape != buffer.shape or id(buffer) in statistics:
+                continue
+            if not is_finite(buffer) and is_finite(first):
+                buffer.detach().copy_(first)
+                self.resets.add(f"{name} had NaN or infinity, and got its initial values")
 
     def _require_sound_state(self, t: int) -> None:
         if self._own_optimiser is not None:

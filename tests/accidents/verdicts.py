@@ -75,7 +75,9 @@ def _read(note, trace, found, run):
     match note.code:
         case "run.state-reset":
             named = _named(_RESETS, note.text)
-            return named, named <= found.keys()
+            # A task's buffer that is as new changes no training, and so is not among the differences.
+            as_new = {part for step in trace.steps if step.round for part in step.fresh}
+            return named, named <= found.keys() | as_new
         case "attach.optimizer-not-resumed":
             named = _named(_NOT_RESUMED, note.text)
             if trace.draw.resume is None:

@@ -5,6 +5,11 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.findings import Finding
 from p2pnode.node.task_code import is_name_of_script
 
+_SAVED_LENGTH = (
+    ". A script's own checkpoint restores the old length too, so make the scheduler anew, and advance it to "
+    "network.global_step"
+)
+
 
 def rate_change(present: Genesis, following: Genesis, step: int, config: NodeConfig) -> Finding | None:
     """Returns the note on a change that takes effect after so many steps, or None if it keeps the run's length.
@@ -23,8 +28,12 @@ def rate_change(present: Genesis, following: Genesis, step: int, config: NodeCon
         parts = ["unless the task has its own optimizer, " * has_own_code + _of_built_in(present, following, step)]
     parts += filter(None, [_of_outer_step(present, following, step)])
     whose = "each site must fit its" if is_script else "if it has one, each site must fit that"
-    remedy = f"{whose} schedule to the new length of {steps} steps, and start its node again" if has_own_code else ""
-    return Finding("members.new-length", "note", f"with {steps} steps, {'; '.join(parts)}", remedy)
+    local_steps = config.local_steps or following.resolved_recipe.local_steps
+    remedy = (
+        f"{whose} schedule to the new length of {steps} rounds, which are {steps * local_steps} optimizer steps here, "
+        f"and start its node again{_SAVED_LENGTH * (config.task is None)}"
+    )
+    return Finding("members.new-length", "note", f"with {steps} steps, {'; '.join(parts)}", remedy * has_own_code)
 
 
 def _of_built_in(present: Genesis, following: Genesis, step: int) -> str:

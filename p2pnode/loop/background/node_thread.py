@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING
 
 import uvloop
 from torch import Tensor
-from torch.optim import Optimizer
 
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.settings import split_address
@@ -221,8 +220,8 @@ class NodeThread(Backend):
         # A site that catches up takes more steps than the round's share.
         return max(first, min(first + self._learner.taken, following - 1))
 
-    def take_rates(self, optimizers: Sequence[Optimizer]) -> None:
-        self._rates.end_round(self._learner.round, optimizers)
+    def take_rates(self, rates: Sequence[tuple[float, float]]) -> None:
+        self._rates.end_round(self._learner.round, rates)
 
     def take_reading(self, reading: "Reading") -> None:
         self._learner.reading = reading

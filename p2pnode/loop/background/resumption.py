@@ -7,8 +7,6 @@ The node moves no scheduler and no loader. It sees whether an optimizer has a st
 import math
 from collections.abc import Callable, Sequence
 
-from torch.optim import Optimizer
-
 from p2pnode.findings import Finding
 from p2pnode.loop.entry_points import EntryPoint
 from p2pnode.node.peer_rates import PeerRates
@@ -49,13 +47,8 @@ class RateWatch:
         self._expected = self._rounds_apart = 0
         self._was_absent = False
 
-    def end_round(self, step: int, optimizers: Sequence[Optimizer]) -> None:
-        """Takes the optimizers with which the site has just taken the last step of a round."""
-        rates = [
-            (float(group.get("lr") or 0), float(group.get("initial_lr") or each.defaults.get("lr") or 0))
-            for each in optimizers
-            for group in each.param_groups
-        ]
+    def end_round(self, step: int, rates: Sequence[tuple[float, float]]) -> None:
+        """Takes each group's rate in the last step of a round, with its initial one. The highest rate counts."""
         rate, initial = max(rates, default=(0.0, 0.0))
         if (peers := self.peers) is not None and 0 <= rate < math.inf and 0 < initial < math.inf:
             self._ended = step, rate, initial

@@ -25,6 +25,9 @@ from torch import Tensor, nn
 from p2pnode.training.parameters.obstacles import Obstacle
 from p2pnode.training.parameters.sharded import access_to, is_sharded, layout_obstacle, local, pieces
 
+SMALL_BUFFER = 2**16
+"""A node keeps a copy of each buffer with at most so many numbers, in case that a bad batch leaves NaN in it."""
+
 _QUANTIZED = {"qint8": torch.qint8, "quint8": torch.quint8, "qint32": torch.qint32}
 
 _PART = re.compile(rf"(.+):(sparse_(?:coo|csr|csc|bsr|bsc)|complex|{'|'.join(_QUANTIZED)}):(\w+)")
@@ -89,6 +92,15 @@ def is_dense(tensor: Tensor) -> bool:
     sharded.
     """
     return not is_sharded(tensor) and obstacle(tensor) is None and _kind(tensor) is None
+
+
+def small_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """Returns the module's dense floating-point buffers of at most `SMALL_BUFFER` numbers, by name."""
+    return {
+        name: each
+        for name, each in module.named_buffers()
+        if each.is_floating_point() and each.element_size() > 1 and is_dense(each) and each.numel() <= SMALL_BUFFER
+    }
 
 
 def _kind(tensor: Tensor) -> str | None:

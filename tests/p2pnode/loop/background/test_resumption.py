@@ -99,11 +99,11 @@ def test_restarted_site_is_told_its_peers_rate(tmp_path, recipe):
     [([0, 1, 2, 3], 0.1, 0), ([0, 1, 5, 6, 7, 8, 9], 0.1, 1), ([0, 5, 6, 7], 0.9, 0), ([0, 5, 6, 7], 2, 1)],
 )
 def test_only_a_site_that_has_missed_rounds_hears_of_its_rate(rounds, share, notes):
-    found, sgd = [], torch.optim.SGD(a_model().parameters(), 0.5)
+    found = []
     watch = RateWatch(ATTACH, found.append)
     watch.peers = PeerRates(0)
     watch.peers.hear(1, Rate(0, round(share * RATE_UNIT)))
     for step in rounds:
         watch.begin_round(step)
-        watch.end_round(step, [sgd])
+        watch.end_round(step, [(0.5, 0.5)])
     assert len(found) == notes

@@ -82,6 +82,22 @@ class Square(nn.Module):
         return x * x
 
 
+def test_buffer_of_a_failed_step_gets_its_initial_values():
+    def counting():
+        model = net()
+        model.register_buffer("total", torch.ones(()))
+        model.register_buffer("mask", torch.tensor(-math.inf))
+        model.register_forward_hook(lambda _, __, outputs: (model.total.add_(outputs.detach().sum()), None)[1])
+        return model
+
+    x = X.clone()
+    x[7] = math.nan
+    trainer = a_trainer(counting, (x, Y))
+    assert lost_steps(trainer, range(12))
+    assert (trainer.module.total.isfinite(), trainer.module.mask) == (True, -math.inf)
+    assert "total had NaN or infinity, and got its initial values" in trainer.resets.texts
+
+
 def test_statistics_leave_out_the_batches_that_overflow():
     x = X.clone()
     x[7] = 3e38
