@@ -26,7 +26,7 @@ model, sampler = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10)
 if distributed.is_torchelastic_launched():
     distributed.init_process_group()
     model, sampler = nn.parallel.DistributedDataParallel(model), DistributedSampler(data)
-loader = DataLoader(data, batch_size=32, shuffle=sampler is None, sampler=sampler)
+loader = DataLoader(data, batch_size=32, shuffle=sampler is None, sampler=sampler, generator=torch.Generator())
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
 
 
@@ -42,7 +42,7 @@ def evaluate(model: nn.Module) -> dict[str, torch.Tensor]:
 with p2pnode.attach(model, optimizer, evaluate=evaluate) as network:
     while not network.finished:
         epoch, done = divmod(network.global_step, len(loader))  # after a restart, the site goes on with its next batch
-        torch.manual_seed(epoch)
+        loader.generator.manual_seed(epoch)
         if sampler is not None:
             sampler.set_epoch(epoch)
         for x, y in islice(loader, done, None):

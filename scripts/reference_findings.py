@@ -311,6 +311,10 @@ _BLOCKS: list[str | list[Row]] = [
         ),
         ("attach.schedule-cut-short", "this slow site took less than 90% of its planned steps"),
         ("attach.loop-ended-early", "the script ended before the network, and its node stays without updates"),
+        (
+            "attach.steps-beyond-plan",
+            "the loop trains on after its `steps=`, which `network.global_step` never exceeds",
+        ),
         ("attach.loop-idle", "the node has counted no optimizer step for 60 seconds"),
         ("attach.optimizer-not-resumed", "the model resumes in a later round, but optimizer, schedule or data may not"),
         ("attach.rate-differs", "after a restart or missed rounds, the schedule is not where the peers' are"),

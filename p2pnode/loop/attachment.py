@@ -209,7 +209,8 @@ class Network:
         """Returns the number of optimizer steps that lie behind the network, including those that this site has missed.
 
         It rises with each step, and jumps after a restart or a missed round. Advance your schedule and your data to it.
-        With `steps=`, it counts in the steps of your own loop.
+        With `steps=`, it counts in the steps of your own loop, and never exceeds them. Once you have read it, the node
+        expects the loop to skip the steps that it has missed, and no longer makes up for them in later rounds.
         """
         self._exchange.backend.global_step_read = True
         return self._position.global_step

@@ -160,8 +160,7 @@ class AttachSession:
                     check.before_round(plain)
                 if self._resumed and self.position.round == self._first_round:
                     self._say_what_was_not_resumed()
-                self._healer.heal(ends_round=bool(ends_round))
-                backend.flaw = self._healer.failure
+                self._heal()
                 if ends_round:
                     backend.take_rates(self._steps.rates())
                 with self._observed(ends_round=bool(ends_round)), self._memories.moving():
@@ -171,6 +170,10 @@ class AttachSession:
             else:
                 self._take_outcome()
         return None
+
+    def _heal(self) -> None:
+        self._healer.heal(self.position.round)
+        self.backend.flaw = self._healer.failure(self.position.round + 1)
 
     def _say_what_was_not_resumed(self) -> None:
         """Warns at the end of a restarted script's first round, by which a `GradScaler` has let its optimizer step."""
@@ -221,6 +224,7 @@ class AttachSession:
                 # A loop that SIGTERM has ended will resume, so the node must not finish the run with empty rounds.
                 self._termination.exit_if_received()
                 self.require_running()
+                self._heal()
                 with self._memories.moving():
                     self._advance(partial(self.backend.exchange, trains=False))
                 self._take_outcome(last=True)

@@ -5,9 +5,9 @@ and the personal layers, and no later batch removes it from these. So the end of
 
 | state | if it is not finite |
 | --- | --- |
-| an optimizer's state of a parameter | is deleted. The optimizer makes it anew, as for a new parameter |
+| an optimizer's state of a parameter | starts afresh |
 | a number in a parameter group | gets its value of the last round |
-| running statistics, personal layers, other buffers that training changes | get their values of the last round |
+| running statistics, personal layers, other weights that training changes | get their values of the last round |
 
 A `GradScaler` halves its scale for each such batch, and needs thousands of steps for each doubling. So a scale that has
 collapsed is put back too.
@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 from torch.amp import GradScaler
-from torch.optim import Optimizer
+from torch.optim import Adagrad, Optimizer
 
 from p2pnode.errors import with_remedy
 from p2pnode.findings import Finding
@@ -30,20 +30,38 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.weights.changes import ChangeDetector
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.loop.weights.snapshot import Snapshot
-from p2pnode.training.optimizers.soundness import unsound_parameters
+from p2pnode.training.optimizers.soundness import is_damaged, unsound_parameters
 from p2pnode.training.parameters.flat_model import is_finite
 from p2pnode.training.parameters.normalisation import running_statistics
 from p2pnode.training.parameters.sharded import local
-from p2pnode.training.parameters.tensors import is_dense, small_buffers
+from p2pnode.training.parameters.tensors import SMALL_BUFFER, is_dense, small_buffers
 
 COLLAPSE = 2**10
 """A scale has collapsed if it is this many times smaller than when it was last stable."""
+
+SCALE_MIN = 2.0**-14
+"""No sound gradients need a smaller scale, so a scaler that has one skips all steps."""
 
 _AGAINST_RESETS = "check the data for NaN and extreme values, and lower the learning rate"
 _REMEDY = (
     f"if this recurs, {_AGAINST_RESETS}. Restore any other state that the bad step has reached, such as your own "
     "moving average of the weights"
 )
+
+
+@dataclass(slots=True)
+class _Followed:
+    """What is known of an optimizer.
+
+    Args:
+        groups: the finite numbers of each parameter group at the end of the last round.
+        needs_its_tensors: whether the optimizer may fail if a parameter's state is deleted.
+        scalars_are_finite: False if single numbers of its state are infinite by design; None before its first round.
+    """
+
+    groups: list[dict[str, float]]
+    needs_its_tensors: bool
+    scalars_are_finite: bool | None = None
 
 
 @dataclass(slots=True)
@@ -57,28 +75,21 @@ class _Scale:
 class Healer:
     """Heals this process's part of a script's state. All ranks of the script must make the same calls.
 
-    It keeps one copy of the personal layers, the running statistics and the `small_buffers`, on the CPU. A larger
-    buffer joins them once training has changed it.
+    It keeps one copy of the personal layers, the running statistics and the `small_buffers`, on the CPU. Any other
+    weight joins them once training has changed it. Small frozen parameters have a copy until that is known.
 
     Args:
         changes: knows which further buffers and frozen parameters the training changes.
         warn: is told what was reset.
-
-    Attributes:
-        failure: the cause and the remedy while most rounds have needed a reset, and otherwise None. Statistics that
-            are put back in each round would never learn anything.
     """
 
     def __init__(
         self, model: LiveModel, changes: ChangeDetector, ranks: Ranks, warn: Callable[[Finding], None]
     ) -> None:
         self._model, self._changes, self._ranks, self._warn = model, changes, ranks, warn
-        self._groups = WeakKeyDictionary[Optimizer, list[dict[str, float]]]()
+        self._optimizers = WeakKeyDictionary[Optimizer, _Followed]()
         self._scales = WeakKeyDictionary[GradScaler, _Scale]()
-        self._small = set(small_buffers(model.module))
-        self.failure: str | None = None
-        self._rounds = self._unsound_rounds = 0
-        self._last_reset, self._was_reset = "", False
+        self._unsound_rounds, self._last_unsound, self._last_fault = 0, -1, ""
         self._sound: dict[str, Snapshot] = {}
         """The last finite values of each tensor, by its name."""
         if not is_finite(running_statistics(model.norm_layers)):  # An earlier release may have saved them so.
@@ -86,64 +97,92 @@ class Healer:
                 layer.reset_running_stats()
             text = "the checkpoint's running statistics had NaN or infinity, and start afresh"
             warn(Finding("run.state-reset", "note", text, _REMEDY))
+        self._small = {name for name, each in model.module.named_parameters() if _is_small_and_frozen(each)}
+        self._small |= (buffers := set(small_buffers(model.module)))
         self._heal_tensors()
+        self._small, self._looks = buffers, 0
 
     def follow(self, optimizer: Optimizer) -> None:
         """Notes an optimizer of the model that is about to step."""
-        if optimizer not in self._groups:
-            self._groups[optimizer] = [*map(_finite_numbers, optimizer.param_groups)]
+        if optimizer not in self._optimizers:
+            # Most optimizers make a missing state in their next step. Some make it only in their constructor, and a
+            # CUDA graph goes on writing to the tensors that it has captured.
+            is_lazy = type(optimizer).__module__.startswith("torch.optim.") and not isinstance(optimizer, Adagrad)
+            is_bound = bool(optimizer.defaults.get("capturable")) or (any(optimizer.state.values()) and not is_lazy)
+            self._optimizers[optimizer] = _Followed([*map(_finite_numbers, optimizer.param_groups)], is_bound)
 
     def follow_scaler(self, scaler: GradScaler) -> None:
         """Notes a scaler that steps an optimizer of the model."""
         if scaler not in self._scales and scaler.is_enabled():
             self._scales[scaler] = _Scale()
 
-    def heal(self, *, ends_round: bool) -> None:
-        """Resets all that is not finite, and says so. Call it whenever the node is about to read or write the model."""
-        tensors = self._heal_tensors()
-        resets = [f"{_listed(tensors)} had NaN or infinity, and got the values of the last round"] if tensors else []
-        for optimizer in list(self._groups):
-            resets += self._heal_optimizer(optimizer)
+    def heal(self, step: int) -> None:
+        """Resets all that is not finite, and says so. Call it before the node takes the model in this round."""
+        faults = self._heal_tensors()
+        cause_is_gone = bool(faults)
+        for optimizer, followed in list(self._optimizers.items()):
+            faults += self._heal_optimizer(optimizer, followed)
         for scaler, scale in list(self._scales.items()):
-            resets += _heal_scale(scaler, scale, cause_is_gone=bool(tensors))
+            faults += _heal_scale(scaler, scale, cause_is_gone=cause_is_gone)
+        self._looks += 1
+        if self._looks == 2:  # By now, `changes` knows the frozen parameters that training changes.
+            self._sound = {name: self._sound[name] for name in self._tensors() if name in self._sound}
         # Only rank 0 has a log, and another rank's shard may be the only one that was reset.
-        if not self._ranks.all(not resets):
-            self._last_reset = "; ".join(resets) or "another rank's part of the state had NaN or infinity"
-            self._was_reset = True
-            self._warn(Finding("run.state-reset", "note", self._last_reset, _REMEDY))
-        if ends_round:
-            self._rounds, self._unsound_rounds = self._rounds + 1, self._unsound_rounds + self._was_reset
-            text = f"this site's state was reset in {self._unsound_rounds} of {self._rounds} rounds: {self._last_reset}"
-            is_broken = self._unsound_rounds > max(1, self._rounds / 2)
-            self.failure, self._was_reset = with_remedy(text, _AGAINST_RESETS) if is_broken else None, False
+        if not self._ranks.all(not faults):
+            self._last_fault = "; ".join(faults) or "another rank's part of the state had NaN or infinity"
+            self._unsound_rounds += step != self._last_unsound
+            self._last_unsound = step
+            self._warn(Finding("run.state-reset", "note", self._last_fault, _REMEDY))
 
-    def _heal_optimizer(self, optimizer: Optimizer) -> Iterator[str]:
-        name = type(optimizer).__name__
-        if unsound := unsound_parameters(optimizer):
+    def failure(self, rounds: int) -> str | None:
+        """Returns cause and remedy if the state was unsound in most of the run's `rounds` so far, and otherwise None.
+
+        Statistics that are put back in each round would never learn anything.
+        """
+        if self._unsound_rounds <= max(1, rounds / 2):
+            return None
+        text = f"this site's state was not sound in {self._unsound_rounds} of {rounds} rounds: {self._last_fault}"
+        return with_remedy(text, _AGAINST_RESETS)
+
+    def _heal_optimizer(self, optimizer: Optimizer, followed: _Followed) -> Iterator[str]:
+        name, is_first = type(optimizer).__name__, followed.scalars_are_finite is None
+        unsound = unsound_parameters(optimizer, scalars_are_finite=bool(followed.scalars_are_finite))
+        if unsound:
             for parameter in unsound:
-                _start_afresh(optimizer, parameter)
+                _start_afresh(optimizer, parameter, in_place=followed.needs_its_tensors)
             names: dict[Tensor, str] = {each: key for key, each in self._model.module.named_parameters()}
             listed = _listed(names.get(each, "a parameter") for each in unsound)
             yield f"the state of the optimizer {name} had NaN or infinity for {listed}, and starts afresh there"
+        elif is_first:
+            followed.scalars_are_finite = not unsound_parameters(optimizer)
         # An optimizer that estimates its own rate keeps that estimate in its groups.
-        for group, sound in zip(optimizer.param_groups, self._groups[optimizer], strict=False):
+        for group, sound in zip(optimizer.param_groups, followed.groups, strict=False):
             for key, value in sound.items():
-                if isinstance(group.get(key), float) and math.isnan(group[key]):
+                if isinstance(now := group.get(key), float) and not math.isfinite(now):
                     group[key] = value
-                    yield f"{key!r} of the optimizer {name} was NaN, and got the value of the last round"
-        self._groups[optimizer] = [*map(_finite_numbers, optimizer.param_groups)]
+                    yield f"{key!r} of the optimizer {name} was {now}, and got the value of the last round"
+        followed.groups = [*map(_finite_numbers, optimizer.param_groups)]
 
     def _heal_tensors(self) -> list[str]:
-        """Restores each tensor that was finite and no longer is, keeps the others' values, and returns its names."""
-        tensors, healed = self._tensors(), []
+        """Restores each tensor that was finite and is damaged now, and copies the others. Returns what it did."""
+        tensors, own, healed, lost = self._tensors(), set(self._model.own), [], []
         now = self._model.snapshot([*tensors.values()])
         for index, (name, tensor) in enumerate(tensors.items()):
-            if is_finite(values := now.rows(index, None)):
+            values, sound = now.rows(index, None), self._sound.get(name)
+            if is_finite(values):
                 self._sound[name] = Snapshot([tensor], [values])
-            elif name in self._sound:
-                self._sound[name].restore([tensor])
+            elif tensor not in own and not is_damaged(values):
+                self._sound.pop(name, None)
+            elif sound is not None and sound.values[0].shape == values.shape:
+                sound.restore([tensor])
                 healed.append(name)
-        return healed
+            elif name in self._changes.drifting and values.numel() > SMALL_BUFFER:
+                lost.append(name)
+        return [
+            f"{_listed(names)} had NaN or infinity, and {outcome}"
+            for names, outcome in ((healed, "got the values of the last round"), (lost, "only a restart resets that"))
+            if names
+        ]
 
     def _tensors(self) -> dict[str, Tensor]:
         """Returns the floating-point tensors that training may change, and that no round exchanges, by name."""
@@ -157,27 +196,36 @@ class Healer:
 
 
 @torch.no_grad()
-def _start_afresh(optimizer: Optimizer, parameter: Tensor) -> None:
-    if not optimizer.defaults.get("capturable"):
+def _start_afresh(optimizer: Optimizer, parameter: Tensor, *, in_place: bool) -> None:
+    """Deletes a parameter's state, or sets its moments and its count of steps to zero `in_place`."""
+    if not in_place:
         del optimizer.state[parameter]
         return
-    # A CUDA graph goes on writing to these tensors. Only NAdam's product of momenta does not begin at zero.
-    for name, entry in optimizer.state[parameter].items():
-        if isinstance(entry, Tensor):
-            entry.fill_(name == "mu_product")
+    state = optimizer.state[parameter]
+    for name, entry in state.items():
+        if not isinstance(entry, Tensor):
+            state[name] = 0 if name == "step" or (isinstance(entry, float) and not math.isfinite(entry)) else entry
+        # Other entries may be constants, such as the table of a quantized moment.
+        elif name == "step" or entry.shape == parameter.shape or not is_finite(local(entry)):
+            entry.zero_()
 
 
 def _heal_scale(scaler: GradScaler, scale: _Scale, *, cause_is_gone: bool) -> Iterator[str]:
     """Puts a collapsed scale back once it has stopped falling. If it falls again at once, the gradients need that."""
     before, scale.last = scale.last, scaler.get_scale()
-    if scale.last < before and not cause_is_gone:
-        return
-    if scale.last * COLLAPSE > scale.stable or not scale.stable:
+    has_settled = scale.last >= before or cause_is_gone
+    if has_settled and scale.last * COLLAPSE <= scale.stable > 0:
+        scaler.load_state_dict(scaler.state_dict() | {"scale": scale.stable})
+        scale.last, scale.stable = math.inf, 0.0
+        yield f"the scale of the GradScaler had collapsed after skipped steps, and is {scaler.get_scale():g} again"
+    elif scale.last < SCALE_MIN:
+        yield "the GradScaler skips every step, since the gradients are not finite at any scale"
+    elif has_settled:
         scale.stable = scale.last
-        return
-    scaler.load_state_dict(scaler.state_dict() | {"scale": scale.stable})
-    scale.last, scale.stable = math.inf, 0.0
-    yield f"the scale of the GradScaler had collapsed after skipped steps, and is {scaler.get_scale():g} again"
+
+
+def _is_small_and_frozen(parameter: Tensor) -> bool:
+    return not parameter.requires_grad and parameter.numel() <= SMALL_BUFFER
 
 
 def _finite_numbers(group: dict[str, Any]) -> dict[str, float]:

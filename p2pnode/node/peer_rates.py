@@ -21,18 +21,23 @@ _KEPT = 4
 class PeerRates:
     """Collects the peers' statements, and holds this site's. The loop's thread and the event loop may both call it.
 
+    Args:
+        shares: False if this site only listens.
+
     Attributes:
         own: this site's latest statement; None before its first round has ended.
     """
 
-    def __init__(self, f: int) -> None:
-        self._f = f
+    def __init__(self, f: int, *, shares: bool = True) -> None:
+        self._f, self._shares = f, shares
         self.own: Rate | None = None
         self._sent: Rate | None = None
         self._heard: dict[PeerId, tuple[Rate, ...]] = {}
 
     def state(self, step: int, share: float) -> None:
         """Takes the rate with which this site has ended a round, as a share of its initial rate."""
+        if not self._shares:
+            return
         new, old = Rate(step, round(min(share * RATE_UNIT, RATE_MAX))), self.own
         if old is None or step >= old.step + _RENEWED_AFTER or abs(new.share - old.share) > _CHANGE * old.share:
             self.own = new

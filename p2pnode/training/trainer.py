@@ -28,6 +28,7 @@ from p2pnode.training.evaluation.scoring import Evaluation, Scorer, vocabulary
 from p2pnode.training.host_copies import to_host
 from p2pnode.training.minibatches import MiniBatches
 from p2pnode.training.optimizers.descent import LocalOptimiser, PolyakMomentum
+from p2pnode.training.optimizers.soundness import is_damaged
 from p2pnode.training.overlap import RUNNING, Overlap, Phase
 from p2pnode.training.parameters.flat_model import (
     FlatModel,
@@ -589,7 +590,7 @@ class Trainer:
             first = self._first_buffers.get(name)
             if first is None or first.shape != buffer.shape or id(buffer) in statistics:
                 continue
-            if not is_finite(buffer) and is_finite(first):
+            if is_damaged(buffer) and is_finite(first):
                 buffer.detach().copy_(first)
                 self.resets.add(f"{name} had NaN or infinity, and got its initial values")
 

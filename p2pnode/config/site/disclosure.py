@@ -154,7 +154,11 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
             "updates, which all members see.",
         )
     if training.has_coded_model and training.privacy is None and not t:
-        yield "schedule", "If a script trains here: its learning rate in each round, as a share of the initial one."
+        yield (
+            "schedule",
+            "If a script trains here: its learning rate in each round, as a share of the initial one. "
+            "`share_scores = false` keeps it at the site.",
+        )
     if t or training.newton:
         yield "counts", "Whether this site trained in each round."
     elif recipe.consensus is not None:

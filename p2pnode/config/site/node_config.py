@@ -71,7 +71,8 @@ class NodeConfig(Settings):
             the common model follow the genesis' `score_every` instead, and 0 leaves them out unless it has `keep_best`
             or `rollback`.
         evaluate_samples: test samples of an evaluation; the last one takes all.
-        share_scores: whether the members get this site's scores of the common model, if the genesis shares any.
+        share_scores: whether the members get this site's scores of the common model, if the genesis shares any,
+            and a script's learning rate.
         cell_patients_min: the fewest patients in a category, or in a pair of categories, whose sums this site sends for
             Newton's method. The estimates lack the rows of smaller cells.
         refuse_matrices: whether this home refuses every network in which it would send information matrices without

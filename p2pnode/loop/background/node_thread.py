@@ -170,10 +170,10 @@ class NodeThread(Backend):
         progress.starting, self._at_start = False, checksum(self._model.exchanged)
         left = steps_left(position, self._steps_per_round)
         self._expected = min(self._steps or 0, left, self._steps_before(position.rounds) - position.global_step)
-        # A script that plans the whole run skips the completed rounds' steps, or hears of them at its first step.
-        fits_run = not self._restored_steps and (self._steps or 0) <= position.global_step + left
+        # A restarted script plans the whole run again. Its first round shows whether it skips the completed steps.
+        room = left if self._restored_steps else left + position.global_step
         for warning in (
-            *start_warnings.about_schedule(position, None if fits_run else self._steps, left),
+            *start_warnings.about_schedule(position, self._steps, room, restored=bool(self._restored_steps)),
             *start_warnings.about_settings(self._genesis, config, home.config, self._samples),
             *unattended_runs(home, self._genesis),
         ):
@@ -191,6 +191,8 @@ class NodeThread(Backend):
         return None if self._learner.ahead else self._learner.base
 
     def count_step(self) -> bool:
+        if self.global_step_read and self.global_step == self._steps and not self._restored_steps:
+            self.warn(start_warnings.beyond_plan(self._steps, self._genesis.training.steps * self._learner.local_steps))
         self._counted += 1
         learner, usual = self._learner, self._learner.local_steps
         if self._counted != self._steps and not self._is_at_last_step:
@@ -218,7 +220,8 @@ class NodeThread(Backend):
         step = self._learner.round + self._learner.ahead
         first, following = self._steps_before(step), self._steps_before(step + 1)
         # A site that catches up takes more steps than the round's share.
-        return max(first, min(first + self._learner.taken, following - 1))
+        ends_plan = following == self._steps and step + 1 < self._genesis.training.steps
+        return max(first, min(first + self._learner.taken, following - (not ends_plan)))
 
     def take_rates(self, rates: Sequence[tuple[float, float]]) -> None:
         self._rates.end_round(self._learner.round, rates)
@@ -245,8 +248,11 @@ class NodeThread(Backend):
         if learner.serve(trains=trains and not self._ends_ahead):
             if learner.stepped:
                 return self._position(State.TRAINS, learner.round)._replace(stepped=True, written=learner.written)
-            self._rates.begin_round(learner.round)
-            if self._steps_per_round is not None:
+            self._rates.begin_round(learner.round, follows_step=self.global_step_read)
+            if self._steps_per_round is not None and self.global_step_read:  # It skips missed steps.
+                first, second, third = map(self._steps_before, range(learner.round, learner.round + 3))
+                learner.local_steps, learner.next_steps = max(1, second - first), max(1, third - second)
+            elif self._steps_per_round is not None:
                 before = self._counted - learner.taken
                 learner.local_steps = self._steps_per_round.local_steps(learner.round, before)
                 learner.next_steps = self._steps_per_round.local_steps(learner.round + 1, before + learner.local_steps)
@@ -415,7 +421,7 @@ class NodeThread(Backend):
         planned = self._steps and self._restored_steps + self._steps
         self._steps_before = steps_before(self._genesis, self._config, planned)
         if not self._genesis.recipe.secure_aggregation:  # A schedule by epochs shows the size of a site's data.
-            node.rates = self._rates.peers = PeerRates(self._genesis.f)
+            node.rates = self._rates.peers = PeerRates(self._genesis.f, shares=self._config.share_scores)
         loop = asyncio.get_running_loop()
         self._stop_node = lambda: loop.call_soon_threadsafe(node.stop)
         if self._stopping:

@@ -80,14 +80,12 @@ class StepsPerRound:
 def steps_before(genesis: Genesis, config: NodeConfig, steps: int | None) -> Callable[[int], int]:
     """Returns the function that gives the number of a script's optimizer steps in the first t rounds.
 
-    `steps` are those of the whole script, if it has stated them.
+    `steps` are those of the whole script, if it has stated them. The function never exceeds them.
     """
     if (spread := StepsPerRound.of(genesis, config, steps)) is not None:
         return lambda t: spread.steps - spread.left(t)
     rounds, usual = genesis.training.steps, config.local_steps or genesis.resolved_recipe.local_steps
-    # A script that ends within the last round ends that round.
-    most = steps if steps is not None and math.ceil(steps / usual) == rounds else rounds * usual
-    return lambda t: min(t * usual, most)
+    return lambda t: min(t * usual, steps or rounds * usual)
 
 
 def steps_left(position: Position, spread: StepsPerRound | None) -> int:

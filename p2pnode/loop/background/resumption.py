@@ -54,8 +54,11 @@ class RateWatch:
             self._ended = step, rate, initial
             peers.state(step, rate / initial)
 
-    def begin_round(self, step: int) -> None:
-        """Notes that the site has the model of so many rounds. The peers' statements on the last one have arrived."""
+    def begin_round(self, step: int, *, follows_step: bool = False) -> None:
+        """Notes that the site has the model of so many rounds. The peers' statements on the last one have arrived.
+
+        A script that `follows_step` has resumed once its rate agrees. Any other may show its lag only at a later decay.
+        """
         self._was_absent |= step > self._expected
         self._expected, ended, self._ended = step + 1, self._ended, None
         if ended is None or (peers := self.peers) is None or not self._was_absent:
@@ -66,6 +69,7 @@ class RateWatch:
         lower, higher = sorted((rate, usual * initial))
         is_apart = higher > APART * lower and higher > VANISHED * initial
         self._rounds_apart = self._rounds_apart + 1 if is_apart else 0
+        self._was_absent = is_apart or not follows_step
         if self._rounds_apart == ROUNDS_APART:
             self._was_absent, self._rounds_apart = False, 0
             self._warn(_rate_differs(last + 1, rate, usual * initial, self._entry))
@@ -78,5 +82,5 @@ def _rate_differs(step: int, rate: float, usual: float, entry: EntryPoint) -> Fi
         "note",
         f"this site has restarted or missed rounds, and its schedule is not where its peers' are. In round {step}, "
         f"theirs would give it a learning rate of {usual:.3g}, and it has {rate:.3g}{times}",
-        f"{entry.resume}. None if the sites' schedules differ on purpose",
+        f"{entry.resume}. None if it does so already, and the sites' schedules differ on purpose",
     )

@@ -47,27 +47,35 @@ def about_precision(module: nn.Module) -> Iterator[Finding]:
         yield Finding.of("attach.rounded-to-float32", "note", message)
 
 
-def about_schedule(position: Position, planned: int | None, left: int) -> Iterator[Finding]:
+def about_schedule(position: Position, planned: int | None, left: int, *, restored: bool = False) -> Iterator[Finding]:
     """Yields a warning if the network has finished, or will end before the script does.
 
     Args:
         position: The script begins to train at this position of the network.
         planned: The script plans this many optimizer steps. It is None if the script has not stated them.
         left: The network's rounds have room for this many of these steps.
+        restored: This is True if a trainer has restored a checkpoint, and plans only the steps after it.
     """
     if position.state == State.FINISHED:
         yield Finding("attach.already-finished", "note", notices.FINISHED)
     elif planned is not None and planned > left:
-        # After a restart, a smaller plan would be divided among all rounds again, and so lose steps.
-        yield Finding(
-            "attach.too-few-rounds",
-            "note",
-            f"the script plans {planned} optimizer steps, but the network ends after {left}"
-            + " more" * bool(position.round),
-            remedy="resume the script from its own checkpoint, unless it does so already"
-            if position.round
-            else f"plan as many, or create the network with --steps {math.ceil(planned / position.local_steps)}",
-        )
+        text = f"the script plans {planned} optimizer steps, but the network ends after {left}"
+        remedy = f"plan as many, or create the network with --steps {math.ceil(planned / position.local_steps)}"
+        if position.round and restored:
+            text, remedy = f"{text} more", "resume the script from its latest checkpoint, unless it does so already"
+        elif position.round:
+            text, remedy = f"{text} in all", "plan as many, and fit the schedule to them"
+        yield Finding("attach.too-few-rounds", "note", text, remedy)
+
+
+def beyond_plan(planned: int, room: int) -> Finding:
+    """Returns the warning for a loop that follows `network.global_step`, and trains on after its planned steps."""
+    return Finding(
+        "attach.steps-beyond-plan",
+        "note",
+        f"the loop goes on after its {planned} planned optimizer steps, where network.global_step stays",
+        f"plan the {room} steps of the network's rounds, and fit the schedule to them",
+    )
 
 
 def about_empty_rounds(ending: str, rounds: int, entry: EntryPoint) -> Iterator[Finding]:

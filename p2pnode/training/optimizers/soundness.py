@@ -1,4 +1,4 @@
-"""Finds NaN and infinity in an optimizer's state, which no later gradient removes."""
+"""Finds NaN and infinity in an optimizer's state and in buffers, which no later gradient removes."""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -11,10 +11,11 @@ from p2pnode.training.host_copies import each_on_host
 from p2pnode.training.parameters.sharded import local
 
 
-def unsound_parameters(optimizer: Optimizer) -> list[Tensor]:
+def unsound_parameters(optimizer: Optimizer, *, scalars_are_finite: bool = True) -> list[Tensor]:
     """Returns the parameters whose state is not finite, in this process's part of it. It waits once for a GPU.
 
-    A single number in the state of a larger parameter may be infinite, as the lowest loss so far is at first.
+    Args:
+        scalars_are_finite: False lets a single number in the state of a larger parameter be infinite, like a limit.
     """
     states = [(one, state) for one, state in optimizer.state.items() if isinstance(one, Tensor)]
     entries = [(parameter, entry) for parameter, state in states for entry in _floats_in(state)]
@@ -22,9 +23,14 @@ def unsound_parameters(optimizer: Optimizer) -> list[Tensor]:
     found = (
         parameter
         for (parameter, entry), size in zip(entries, sizes, strict=True)
-        if math.isnan(size) or (math.isinf(size) and entry.dim() >= min(1, parameter.dim()))
+        if math.isnan(size) or (math.isinf(size) and (scalars_are_finite or entry.dim() >= min(1, parameter.dim())))
     )
     return list(dict.fromkeys(found))
+
+
+def is_damaged(buffer: Tensor) -> bool:
+    """Returns whether a buffer has NaN or +∞. It may have −∞ by design, as a mask does that its first pass fills."""
+    return bool(buffer.numel()) and not float(buffer.detach().max()) < math.inf
 
 
 def _largest(tensors: Iterable[Tensor]) -> list[float]:

@@ -20,11 +20,38 @@ class Centred(nn.Module):
     def __init__(self):
         super().__init__()
         self.register_buffer("mean", torch.zeros(8))
+        self.register_buffer("late", torch.zeros(2), persistent=False)
         self.register_buffer("mask", torch.tensor([0, -math.inf]))
 
     def forward(self, x):
+        self.late[1] = -math.inf
         self.mean = self.mean.lerp(x.detach().mean(0), 0.1)
         return x - self.mean
+
+
+class Taught(nn.Linear):
+    """Has a frozen moving average of its weight, which its outputs need."""
+
+    def __init__(self):
+        super().__init__(8, 8)
+        self.teacher = nn.Parameter(self.weight.detach().clone(), requires_grad=False)
+
+    def forward(self, x):
+        self.teacher.lerp_(self.weight.detach(), 0.1)
+        return super().forward(x) + x @ self.teacher.clone()
+
+
+class Eager(torch.optim.Optimizer):
+    """Makes its state in the constructor, with one second moment for each tensor."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+        self.state.update({each: {"norm": torch.zeros(())} for each in self.param_groups[0]["params"]})
+
+    @torch.no_grad()
+    def step(self):
+        for each in self.param_groups[0]["params"]:
+            each -= 0.01 * each.grad / self.state[each]["norm"].add_(each.grad.square().sum()).sqrt()
 
 
 LAYERS = {
@@ -84,7 +111,29 @@ def test_sound_script_is_left_alone(tmp_path):
     [home] = homes_for(loop.model, tmp_path, **EXACT)
     loop.run(home)
     assert "run.state-reset" not in codes_of(home)
-    assert loop.model[1].mask.tolist() == [0, -math.inf]
+    assert loop.model[1].mask.tolist() == loop.model[1].late.tolist() == [0, -math.inf]
+
+
+def test_teacher_heals_after_an_accident_in_the_first_round(tmp_path):
+    loop = Unlucky(Taught, [1])
+    assert loop.run(homes_for(loop.model, tmp_path, rounds=8, **EXACT)[0]).result.discarded == 2
+    assert loop.is_sound
+
+
+@pytest.mark.parametrize("factor", [math.nan, 1e12])
+def test_optimizer_that_makes_its_state_at_the_start_keeps_its_tensors(tmp_path, factor):
+    loop = Unlucky(bad=[7], factor=factor, optimizer=Eager)
+    loop.run(homes_for(loop.model, tmp_path, rounds=4, **EXACT)[0])
+    assert all(0 < state["norm"] < math.inf for state in loop.optimizer.state.values())
+
+
+def test_last_round_heals_if_the_loop_ends_within_it(tmp_path):
+    loop = Unlucky(LAYERS["personal"], [9])
+    [home] = homes_for(loop.model, tmp_path, personal="1", **EXACT)
+    # A lone site has no peer whose update would show that the model is sound.
+    with raises("run.failed", RunFailed, match="last update"), loop.attach(home, personal="1"):
+        loop.train(10)
+    assert loop.is_sound
 
 
 def test_estimate_in_a_group_gets_its_last_value(tmp_path):
@@ -97,17 +146,28 @@ def test_estimate_in_a_group_gets_its_last_value(tmp_path):
     assert group["d"] == 0.5
 
 
-def test_collapsed_scale_is_put_back(tmp_path):
-    loop, scaler = Unlucky(bad=range(8, 30)), torch.amp.GradScaler("cpu", init_scale=64.0)
-    [home] = homes_for(loop.model, tmp_path, rounds=12, **EXACT)
+def run_scaled(loop, home):
+    scaler = torch.amp.GradScaler("cpu", init_scale=64.0)
     with loop.attach(home) as network:
         while not network.finished:
             scaler.scale(loop.loss()).backward()
             scaler.step(loop.optimizer)
             scaler.update()
             loop.optimizer.zero_grad()
-    assert scaler.get_scale() == 64
+    return scaler
+
+
+def test_collapsed_scale_is_put_back(tmp_path):
+    loop = Unlucky(bad=range(8, 26))
+    [home] = homes_for(loop.model, tmp_path, rounds=12, **EXACT)
+    assert run_scaled(loop, home).get_scale() == 64
     assert any("GradScaler" in text for text in warnings_of(home))
+
+
+def test_scaler_that_skips_all_later_steps_fails_the_run(tmp_path):
+    loop = Unlucky(bad=range(4, 100))
+    with raises("run.failed", RunFailed, match="skips every step"):
+        run_scaled(loop, homes_for(loop.model, tmp_path, rounds=16, **EXACT)[0])
 
 
 @pytest.mark.parametrize("recipe", ["consensus", "trimmed"])

@@ -24,7 +24,8 @@ def manuals_loop(home, epochs, stop_at=None):
     """Runs the first example of the manual. Returns each step's batch and learning rate."""
     model = a_model()
     optimizer, seen = torch.optim.SGD(model.parameters()), []
-    loader = DataLoader([(torch.full([4], i / 14), torch.tensor([i])) for i in range(14)], 2, shuffle=True)
+    data = [(torch.full([4], i / 14), torch.tensor([i])) for i in range(14)]
+    loader = DataLoader(data, 2, shuffle=True, generator=torch.Generator())
 
     def loss(outputs, labels):
         if len(seen) == stop_at:
@@ -53,6 +54,17 @@ def test_manuals_loop_resumes_its_batches_and_its_schedule(tmp_path, rounds, opt
     resumed = manuals_loop(home, 3)
     assert (len(whole), resumed) == (21, whole[11 if rounds == 4 else 12 :])
     assert not codes_of(home)
+
+
+def test_global_step_never_exceeds_the_plan(tmp_path):
+    loop = Loop(a_model())
+    [home], seen = homes_for(loop.model, tmp_path, rounds=3, **EXACT), []
+    with loop.attach(home, steps=6) as network:
+        while not network.finished:
+            seen.append(network.global_step)
+            loop.train()
+    assert seen == [*range(6), *[6] * 6]
+    assert "plan the 12 steps" in warnings_of(home)[0]
 
 
 @pytest.mark.parametrize(("restores", "reads"), [*itertools.product([False, True], repeat=2)])

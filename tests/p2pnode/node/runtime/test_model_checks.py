@@ -162,7 +162,7 @@ def test_running_statistics_that_are_not_finite_fail_but_a_mask_does_not(tmp_pat
     Loop(model).run(homes_for(model, tmp_path / "sound", name=name)[0])
     loop = Loop(model)
     loop.model.register_forward_hook(lambda net, *_: (net[0].running_var.data.fill_(math.nan), None)[1])
-    with raises("run.failed", RunFailed, match=r"reset in 3 of 3 rounds: 0\.running_var had NaN"):
+    with raises("run.failed", RunFailed, match=r"not sound in 3 of 3 rounds: 0\.running_var had NaN"):
         loop.run(homes_for(model, tmp_path / "spoiled", name=name)[0])
 
 

@@ -34,7 +34,7 @@ def test_only_the_parameter_with_an_unsound_entry_is_found(entry, is_sound):
     sound, other = nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(3))
     sgd = torch.optim.SGD([sound, other])
     sgd.state.update({sound: {"entry": torch.ones(3)}, other: {"entry": entry}, "steps": 3})
-    assert [id(each) for each in unsound_parameters(sgd)] == ([] if is_sound else [id(other)])
+    assert [id(each) for each in unsound_parameters(sgd, scalars_are_finite=False)] == ([] if is_sound else [id(other)])
 
 
 def spiked(trainer, factor, call):
