@@ -145,6 +145,8 @@ class _Steps(_Scheduled):
                 super()._perform(process, SendTransfer(None, Entered(step + 1 + self._schedule.ahead)))
             case SetTimer(PatienceOver() as timer) if process.member not in self._honest:
                 action = SetTimer(timer, 0.0)
+            case SetTimer() if self.finished == self._honest:  # An attacker that is cut off would ask for ever.
+                return
         super()._perform(process, action)
 
 

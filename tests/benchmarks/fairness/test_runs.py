@@ -27,6 +27,12 @@ def test_site_counts_only_because_it_learns_that_its_peers_have_gone_on(monkeypa
     assert beside_three(site, *rules).counted[0] < 0.5
 
 
+def test_run_ends_although_an_attacker_that_is_cut_off_would_ask_for_ever():
+    rules = (Withholding((4,), (0, 1, 2, 3), since=1),)
+    schedule = Schedule("trimmed", (Site(1.0),) * 4, 1, 4, rules, "reliable", 60.0, transfer=4.0, codec="int8")
+    assert min(outcome_of(schedule).counted) > 0.5
+
+
 def test_site_that_still_uploads_does_not_end_the_wait_for_itself():
     assert beside_three(Site(1.0, upload=0.4), steps=5).counted[0] == 1
 
