@@ -173,7 +173,7 @@ class AttachSession:
 
     def _heal(self) -> None:
         self._healer.heal(self.position.round)
-        self.backend.flaw = self._healer.failure(self.position.round + 1)
+        self.backend.flaw = self._healer.failure(self.position.round + 1 - self._first_round, self.position.round + 1)
 
     def _say_what_was_not_resumed(self) -> None:
         """Warns at the end of a restarted script's first round, by which a `GradScaler` has let its optimizer step."""
@@ -379,7 +379,7 @@ class AttachSession:
         if self.inside and (not self.will_ask or time.monotonic() - self._advanced_at >= UNDONE_S):
             text = f"the network has finished its {self.position.rounds} rounds, so further optimizer steps are undone"
             remedy = f"{self.model.entry.stop_in_time}, or give the network more --steps"
-            if self._resumed:
+            if self._resumed and not self.backend.global_step_read:
                 text += ". Some or all of these rounds had ended before this start of the script"
                 remedy = "after a restart, resume the script from its own checkpoint"
             self.backend.warn(Finding("attach.steps-undone", "note", text, remedy))

@@ -14,7 +14,7 @@ collapsed is put back too.
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -30,7 +30,7 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.weights.changes import ChangeDetector
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.loop.weights.snapshot import Snapshot
-from p2pnode.training.optimizers.soundness import is_damaged, unsound_parameters
+from p2pnode.training.optimizers.soundness import constructed_state, is_damaged, unsound_parameters
 from p2pnode.training.parameters.flat_model import is_finite
 from p2pnode.training.parameters.normalisation import running_statistics
 from p2pnode.training.parameters.sharded import local
@@ -40,7 +40,10 @@ COLLAPSE = 2**10
 """A scale has collapsed if it is this many times smaller than when it was last stable."""
 
 SCALE_MIN = 2.0**-14
-"""No sound gradients need a smaller scale, so a scaler that has one skips all steps."""
+"""No sound gradients need a smaller scale, and in float16 they would vanish."""
+
+ACCIDENTS_MAX = 3
+"""So many unsound rounds never fail a long run, even if they are most of those since a restart."""
 
 _AGAINST_RESETS = "check the data for NaN and extreme values, and lower the learning rate"
 _REMEDY = (
@@ -55,21 +58,31 @@ class _Followed:
 
     Args:
         groups: the finite numbers of each parameter group at the end of the last round.
-        needs_its_tensors: whether the optimizer may fail if a parameter's state is deleted.
+        constructed: the state that its constructor has made, if any; see `constructed_state`.
         scalars_are_finite: False if single numbers of its state are infinite by design; None before its first round.
     """
 
     groups: list[dict[str, float]]
-    needs_its_tensors: bool
+    constructed: dict[Tensor, dict[str, Any]]
     scalars_are_finite: bool | None = None
 
 
 @dataclass(slots=True)
 class _Scale:
-    """A scaler's scale at the end of the last round, and that of the last round in which it has not fallen."""
+    """The past of a scaler.
 
-    last: float = math.inf
+    Args:
+        first, last: its scale at the end of the first round and of the last one. The latter is None after a reset.
+        stable: the highest scale at the end of a round in which it has not fallen; 0 if there is none.
+        is_on_trial: whether the scale was put back, and has fallen in each round since.
+        steps: the steps that it was asked for in this round.
+    """
+
+    first: float = 0.0
+    last: float | None = None
     stable: float = 0.0
+    is_on_trial: bool = False
+    steps: int = 0
 
 
 class Healer:
@@ -99,31 +112,31 @@ class Healer:
             warn(Finding("run.state-reset", "note", text, _REMEDY))
         self._small = {name for name, each in model.module.named_parameters() if _is_small_and_frozen(each)}
         self._small |= (buffers := set(small_buffers(model.module)))
+        self._looks, self._by_design = 0, set[str]()
         self._heal_tensors()
-        self._small, self._looks = buffers, 0
+        self._small = buffers
 
     def follow(self, optimizer: Optimizer) -> None:
         """Notes an optimizer of the model that is about to step."""
         if optimizer not in self._optimizers:
-            # Most optimizers make a missing state in their next step. Some make it only in their constructor, and a
-            # CUDA graph goes on writing to the tensors that it has captured.
-            is_lazy = type(optimizer).__module__.startswith("torch.optim.") and not isinstance(optimizer, Adagrad)
-            is_bound = bool(optimizer.defaults.get("capturable")) or (any(optimizer.state.values()) and not is_lazy)
-            self._optimizers[optimizer] = _Followed([*map(_finite_numbers, optimizer.param_groups)], is_bound)
+            groups = [*map(_finite_numbers, optimizer.param_groups)]
+            self._optimizers[optimizer] = _Followed(groups, constructed_state(optimizer))
 
     def follow_scaler(self, scaler: GradScaler) -> None:
         """Notes a scaler that steps an optimizer of the model."""
-        if scaler not in self._scales and scaler.is_enabled():
-            self._scales[scaler] = _Scale()
+        if scaler.is_enabled():
+            self._scales.setdefault(scaler, _Scale()).steps += 1
 
     def heal(self, step: int) -> None:
         """Resets all that is not finite, and says so. Call it before the node takes the model in this round."""
-        faults = self._heal_tensors()
-        cause_is_gone = bool(faults)
-        for optimizer, followed in list(self._optimizers.items()):
-            faults += self._heal_optimizer(optimizer, followed)
-        for scaler, scale in list(self._scales.items()):
-            faults += _heal_scale(scaler, scale, cause_is_gone=cause_is_gone)
+        scales = [(scaler, scale, scaler.get_scale()) for scaler, scale in list(self._scales.items())]
+        faults = [text for each in list(self._optimizers.items()) for text in self._heal_optimizer(*each)]
+        has_failed = bool(faults) or any(
+            scale.last is not None and (now < scale.last or not now) for _, scale, now in scales
+        )
+        faults = (of_tensors := self._heal_tensors(has_failed=has_failed)) + faults
+        for scaler, scale, now in scales:
+            faults += _heal_scale(scaler, scale, now, cause_is_gone=bool(of_tensors))
         self._looks += 1
         if self._looks == 2:  # By now, `changes` knows the frozen parameters that training changes.
             self._sound = {name: self._sound[name] for name in self._tensors() if name in self._sound}
@@ -134,12 +147,12 @@ class Healer:
             self._last_unsound = step
             self._warn(Finding("run.state-reset", "note", self._last_fault, _REMEDY))
 
-    def failure(self, rounds: int) -> str | None:
-        """Returns cause and remedy if the state was unsound in most of the run's `rounds` so far, and otherwise None.
+    def failure(self, rounds: int, of_run: int) -> str | None:
+        """Returns cause and remedy if the state was unsound in most of this process's `rounds`, and otherwise None.
 
-        Statistics that are put back in each round would never learn anything.
+        Statistics that are put back in each round would never learn anything. `of_run` also counts earlier rounds.
         """
-        if self._unsound_rounds <= max(1, rounds / 2):
+        if self._unsound_rounds <= max(1, rounds / 2, min(ACCIDENTS_MAX, of_run / 2)):
             return None
         text = f"this site's state was not sound in {self._unsound_rounds} of {rounds} rounds: {self._last_fault}"
         return with_remedy(text, _AGAINST_RESETS)
@@ -149,7 +162,7 @@ class Healer:
         unsound = unsound_parameters(optimizer, scalars_are_finite=bool(followed.scalars_are_finite))
         if unsound:
             for parameter in unsound:
-                _start_afresh(optimizer, parameter, in_place=followed.needs_its_tensors)
+                _start_afresh(optimizer, parameter, followed.constructed.get(parameter))
             names: dict[Tensor, str] = {each: key for key, each in self._model.module.named_parameters()}
             listed = _listed(names.get(each, "a parameter") for each in unsound)
             yield f"the state of the optimizer {name} had NaN or infinity for {listed}, and starts afresh there"
@@ -163,20 +176,34 @@ class Healer:
                     yield f"{key!r} of the optimizer {name} was {now}, and got the value of the last round"
         followed.groups = [*map(_finite_numbers, optimizer.param_groups)]
 
-    def _heal_tensors(self) -> list[str]:
-        """Restores each tensor that was finite and is damaged now, and copies the others. Returns what it did."""
-        tensors, own, healed, lost = self._tensors(), set(self._model.own), [], []
-        now = self._model.snapshot([*tensors.values()])
+    def _heal_tensors(self, *, has_failed: bool = False) -> list[str]:
+        """Restores each tensor that an accident has damaged, and copies the finite ones. Returns what it did.
+
+        A buffer may be infinite or NaN by design, as a mask is that its first pass fills. So other tensors than
+        statistics and personal layers count as damaged only in a round that has failed.
+        """
+        tensors, own = self._tensors(), set(self._model.own)
+        now, unsound = self._model.snapshot([*tensors.values()]), {}
         for index, (name, tensor) in enumerate(tensors.items()):
-            values, sound = now.rows(index, None), self._sound.get(name)
-            if is_finite(values):
+            if is_finite(values := now.rows(index, None)):
                 self._sound[name] = Snapshot([tensor], [values])
-            elif tensor not in own and not is_damaged(values):
+            else:
+                unsound[name] = values
+        suspects = [name for name in unsound if name in self._sound or name in self._changes.drifting]
+        has_failed |= any(tensors[name] in own for name in suspects)
+        has_failed |= bool(suspects) and not all(is_finite(local(each)) for each in self._model.exchanged)
+        healed, lost = [], []
+        for name in suspects:
+            sound, values = self._sound.get(name), unsound[name]
+            if not has_failed:
                 self._sound.pop(name, None)
+                self._by_design.add(name)
+            elif name in self._by_design or not (self._looks or tensors[name] in own or is_damaged(values)):
+                continue
             elif sound is not None and sound.values[0].shape == values.shape:
-                sound.restore([tensor])
+                sound.restore([tensors[name]])
                 healed.append(name)
-            elif name in self._changes.drifting and values.numel() > SMALL_BUFFER:
+            else:
                 lost.append(name)
         return [
             f"{_listed(names)} had NaN or infinity, and {outcome}"
@@ -196,32 +223,41 @@ class Healer:
 
 
 @torch.no_grad()
-def _start_afresh(optimizer: Optimizer, parameter: Tensor, *, in_place: bool) -> None:
-    """Deletes a parameter's state, or sets its moments and its count of steps to zero `in_place`."""
-    if not in_place:
+def _start_afresh(optimizer: Optimizer, parameter: Tensor, first: Mapping[str, Any] | None) -> None:
+    """Gives a parameter the `first` state that the optimizer's constructor has made, or else deletes its state.
+
+    Most optimizers make a missing state in their next step. The Adagrad of an older torch does not, and a CUDA graph
+    goes on writing to the tensors that it has captured. These get zeros.
+    """
+    state = optimizer.state[parameter]
+    if first is None and (isinstance(optimizer, Adagrad) or optimizer.defaults.get("capturable")):
+        first = {name: float(name == "mu_product") for name in state}  # Only NAdam has a product.
+    if first is None:
         del optimizer.state[parameter]
         return
-    state = optimizer.state[parameter]
-    for name, entry in state.items():
-        if not isinstance(entry, Tensor):
-            state[name] = 0 if name == "step" or (isinstance(entry, float) and not math.isfinite(entry)) else entry
-        # Other entries may be constants, such as the table of a quantized moment.
-        elif name == "step" or entry.shape == parameter.shape or not is_finite(local(entry)):
-            entry.zero_()
+    for name, entry in list(state.items()):
+        if name not in first:
+            del state[name]
+        else:
+            state[name] = entry.fill_(first[name]) if isinstance(entry, Tensor) else first[name]
 
 
-def _heal_scale(scaler: GradScaler, scale: _Scale, *, cause_is_gone: bool) -> Iterator[str]:
-    """Puts a collapsed scale back once it has stopped falling. If it falls again at once, the gradients need that."""
-    before, scale.last = scale.last, scaler.get_scale()
-    has_settled = scale.last >= before or cause_is_gone
-    if has_settled and scale.last * COLLAPSE <= scale.stable > 0:
-        scaler.load_state_dict(scaler.state_dict() | {"scale": scale.stable})
-        scale.last, scale.stable = math.inf, 0.0
-        yield f"the scale of the GradScaler had collapsed after skipped steps, and is {scaler.get_scale():g} again"
-    elif scale.last < SCALE_MIN:
+def _heal_scale(scaler: GradScaler, scale: _Scale, now: float, *, cause_is_gone: bool) -> Iterator[str]:
+    """Puts a collapsed scale back once steps succeed again. If it then falls at once, the gradients need that."""
+    before, steps = math.inf if scale.last is None else scale.last, scale.steps
+    scale.last, scale.steps, scale.first = now, 0, scale.first or now
+    has_settled, is_useless = now >= before or cause_is_gone, now < SCALE_MIN
+    skips_all = now <= before * scaler.get_backoff_factor() ** steps and not has_settled
+    highest = scale.stable or (scale.first if is_useless else 0.0)
+    has_collapsed = now * COLLAPSE <= highest > 0
+    if has_collapsed and ((has_settled and not scale.is_on_trial) or (is_useless and not skips_all)):
+        scaler.load_state_dict(scaler.state_dict() | {"scale": highest})
+        scale.last, scale.stable, scale.is_on_trial = None, highest, True
+        yield f"the scale of the GradScaler had collapsed after skipped steps, and is {highest:g} again"
+    elif is_useless and (skips_all or not now):
         yield "the GradScaler skips every step, since the gradients are not finite at any scale"
     elif has_settled:
-        scale.stable = scale.last
+        scale.stable, scale.is_on_trial = now if has_collapsed else max(scale.stable, now), False
 
 
 def _is_small_and_frozen(parameter: Tensor) -> bool:

@@ -4,6 +4,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from numbers import Real
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -123,7 +124,7 @@ class Steps:
         default = getattr(optimizer, "defaults", {}).get("lr")
         pairs = ((group.get("lr"), group.get("initial_lr", default)) for group in optimizer.param_groups)
         self._rates[optimizer] = [
-            (rate, initial) for rate, initial in pairs if rate is not None and initial is not None
+            (rate, initial) for rate, initial in pairs if all(isinstance(one, Real | Tensor) for one in (rate, initial))
         ]
 
     def before_step(self, optimizer: Optimizer) -> None:

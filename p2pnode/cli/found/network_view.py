@@ -204,7 +204,9 @@ class NetworkView:
         text = f"{what}  {digest[:SHORT_DIGITS]}: {'; '.join(told)}\n{still_missing(missing)}"
         print_result({"proposal": digest, "changes": told}, lambda _: text, as_json=as_json)
         if what == "proposed" and missing:
-            print_status("[bold]next[/]", f"the others run `p2pnode members approve HOME {digest[:SHORT_DIGITS]}`")
+            first = "start this node, and then " * (self.home.lock_owner_pid() is None)
+            approve = f"p2pnode members approve HOME {digest[:SHORT_DIGITS]}"
+            print_status("[bold]next[/]", f"{first}the others run `{approve}`")
 
     def _during_run(self, finding: Finding, change: ChangeDocument) -> Finding:
         """With another remedy if too few members remain for the masks, which no change can drop."""

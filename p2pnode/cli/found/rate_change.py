@@ -6,8 +6,8 @@ from p2pnode.findings import Finding
 from p2pnode.node.task_code import is_name_of_script
 
 _SAVED_LENGTH = (
-    ". A script's own checkpoint restores the old length too, so make the scheduler anew, and advance it to "
-    "network.global_step"
+    ". A script also fits its steps= and its epochs. Its own checkpoint restores the old length, so make the scheduler "
+    "anew, and advance it to network.global_step"
 )
 
 

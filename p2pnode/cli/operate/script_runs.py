@@ -204,9 +204,8 @@ def _take_run(home: Home, genesis: Genesis, script: _Script, runs: RunSequence, 
 def _tell_of_end(home: Home, script: _Script) -> int:
     """Says why the script does not run, and returns the exit code of the run."""
     again = f"p2pnode run {shlex.quote(str(home.path))} -- {script.line}"
-    print_status(
-        "[bold]note[/]", f"the script is not repeated, as it would overwrite its results. `{again}` runs it again"
-    )
+    text = "the script is not repeated, as it would overwrite its results, unless the members add steps"
+    print_status("[bold]note[/]", f"{text}. `{again}` runs it again")
     record = read_record(home)
     if record.script is not None and record.script.state != "finished":
         print_status("[yellow]warning[/]", f"its last repetition did not end well: {record.script.description}")

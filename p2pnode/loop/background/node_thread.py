@@ -170,10 +170,13 @@ class NodeThread(Backend):
         progress.starting, self._at_start = False, checksum(self._model.exchanged)
         left = steps_left(position, self._steps_per_round)
         self._expected = min(self._steps or 0, left, self._steps_before(position.rounds) - position.global_step)
-        # A restarted script plans the whole run again. Its first round shows whether it skips the completed steps.
-        room = left if self._restored_steps else left + position.global_step
+        restored = bool(self._restored_steps)
+        # A restarted script plans the whole run again. Its first step shows whether it skips the completed ones.
+        self._resumed_at = position if position.round and position.state == State.TRAINS and not restored else None
         for warning in (
-            *start_warnings.about_schedule(position, self._steps, room, restored=bool(self._restored_steps)),
+            *start_warnings.about_schedule(
+                position, None if self._resumed_at else self._steps, left, restored=restored
+            ),
             *start_warnings.about_settings(self._genesis, config, home.config, self._samples),
             *unattended_runs(home, self._genesis),
         ):
@@ -191,11 +194,13 @@ class NodeThread(Backend):
         return None if self._learner.ahead else self._learner.base
 
     def count_step(self) -> bool:
-        if self.global_step_read and self.global_step == self._steps and not self._restored_steps:
+        if not self._counted:
+            self._begin_to_count()
+        if self._skips and self._steps is not None and self.global_step == self._steps:
             self.warn(start_warnings.beyond_plan(self._steps, self._genesis.training.steps * self._learner.local_steps))
         self._counted += 1
         learner, usual = self._learner, self._learner.local_steps
-        if self._counted != self._steps and not self._is_at_last_step:
+        if self._counted != self._steps:
             return learner.count_step()
         if learner.round + 1 == self._genesis.training.steps:
             # The script's last step ends the run, so that its last validation has the final model.
@@ -205,11 +210,33 @@ class NodeThread(Backend):
         finally:
             learner.local_steps = usual
 
+    def _begin_to_count(self) -> None:
+        """Fits the first round to a script that has read `global_step` by now, and checks a restarted one's plan."""
+        if self._skips:
+            self._plan_round()
+        if (position := self._resumed_at) is not None:
+            follows_plan = self._skips or self._steps_per_round is not None
+            room = self._steps_before(position.rounds) if follows_plan else position.rounds * position.local_steps
+            for warning in start_warnings.about_schedule(position, self._steps, room):
+                self.warn(warning)
+
     @property
-    def _is_at_last_step(self) -> bool:
-        """Returns True if a script that skips missed steps by `global_step` now takes the last one of its plan."""
-        skips = self.global_step_read and self._steps_per_round is None and not self._restored_steps
-        return skips and self.global_step + 1 == self._steps
+    def _skips(self) -> bool:
+        """Returns True if the script skips the steps that it has missed, so that it need not catch up on them."""
+        return self.global_step_read and not self._restored_steps
+
+    def _plan_round(self) -> None:
+        """Sets the optimizer steps of the present round and of the next, if the script's plan decides them."""
+        learner = self._learner
+        if self._skips and self._steps is not None:
+            usual = self._config.local_steps or self._genesis.resolved_recipe.local_steps
+            first, second, third = map(self._steps_before, range(learner.round, learner.round + 3))
+            learner.local_steps = second - first or (usual if first == self._steps else 1)
+            learner.next_steps = None if third - second in (0, usual) else third - second
+        elif self._steps_per_round is not None:
+            before = self._counted - learner.taken
+            learner.local_steps = self._steps_per_round.local_steps(learner.round, before)
+            learner.next_steps = self._steps_per_round.local_steps(learner.round + 1, before + learner.local_steps)
 
     @property
     def ends_round(self) -> bool:
@@ -220,8 +247,7 @@ class NodeThread(Backend):
         step = self._learner.round + self._learner.ahead
         first, following = self._steps_before(step), self._steps_before(step + 1)
         # A site that catches up takes more steps than the round's share.
-        ends_plan = following == self._steps and step + 1 < self._genesis.training.steps
-        return max(first, min(first + self._learner.taken, following - (not ends_plan)))
+        return max(first, min(first + self._learner.taken, following - 1))
 
     def take_rates(self, rates: Sequence[tuple[float, float]]) -> None:
         self._rates.end_round(self._learner.round, rates)
@@ -249,17 +275,11 @@ class NodeThread(Backend):
             if learner.stepped:
                 return self._position(State.TRAINS, learner.round)._replace(stepped=True, written=learner.written)
             self._rates.begin_round(learner.round, follows_step=self.global_step_read)
-            if self._steps_per_round is not None and self.global_step_read:  # It skips missed steps.
-                first, second, third = map(self._steps_before, range(learner.round, learner.round + 3))
-                learner.local_steps, learner.next_steps = max(1, second - first), max(1, third - second)
-            elif self._steps_per_round is not None:
-                before = self._counted - learner.taken
-                learner.local_steps = self._steps_per_round.local_steps(learner.round, before)
-                learner.next_steps = self._steps_per_round.local_steps(learner.round + 1, before + learner.local_steps)
+            self._plan_round()
             return self._position(State.TRAINS, learner.round)
         self._thread.join()
         self._conclude()
-        is_short = self._counted < _MOST * self._expected and not self.global_step_read
+        is_short = self._counted < _MOST * self._expected and not self._skips
         if trains and is_short and not (self.stopped_early or self._is_removed):
             text = (
                 f"the network finished after {self._counted} of the script's {self._steps} optimizer steps, so its "

@@ -80,11 +80,13 @@ class StepsPerRound:
 def steps_before(genesis: Genesis, config: NodeConfig, steps: int | None) -> Callable[[int], int]:
     """Returns the function that gives the number of a script's optimizer steps in the first t rounds.
 
-    `steps` are those of the whole script, if it has stated them. The function never exceeds them.
+    `steps` are those of the whole script, if it has stated them. The function never exceeds them. If the network's
+    rounds follow from its founder's script, all sites are at the same share of their steps, also after added rounds.
     """
-    if (spread := StepsPerRound.of(genesis, config, steps)) is not None:
-        return lambda t: spread.steps - spread.left(t)
     rounds, usual = genesis.training.steps, config.local_steps or genesis.resolved_recipe.local_steps
+    is_spread = config.local_steps is None and genesis.training.loop_rounds is not None
+    if steps is not None and is_spread and math.ceil(steps / usual) != rounds:
+        return lambda t: min(-(-steps * t // rounds), steps)
     return lambda t: min(t * usual, steps or rounds * usual)
 
 

@@ -24,7 +24,7 @@ def not_resumed(step: int, entry: EntryPoint, *, optimizer: bool, position: bool
         remedies.append(entry.resume)
     if optimizer:
         texts.append("the optimizer's state starts afresh")
-        remedies.append("to keep the optimizer's state, load it from a checkpoint of the script")
+        remedies.append("to keep the optimizer's moments, load the 'state' of its checkpoint, but not its rates")
     text = f"the model continues after round {step}, but {', and '.join(texts)}"
     return Finding("attach.optimizer-not-resumed", "note", text, "; ".join(remedies))
 
@@ -82,5 +82,6 @@ def _rate_differs(step: int, rate: float, usual: float, entry: EntryPoint) -> Fi
         "note",
         f"this site has restarted or missed rounds, and its schedule is not where its peers' are. In round {step}, "
         f"theirs would give it a learning rate of {usual:.3g}, and it has {rate:.3g}{times}",
-        f"{entry.resume}. None if it does so already, and the sites' schedules differ on purpose",
+        f"{entry.resume}. If it does so, check that no checkpoint restores an old rate. None if the sites' schedules "
+        "differ on purpose",
     )

@@ -142,6 +142,10 @@ class Probe(Backend):
         self._note_time()
         return len(self._times) > self._timed
 
+    @property
+    def global_step(self) -> int:
+        return max(0, len(self._times) - 1)
+
     def _note_time(self) -> None:
         """Reads the clock once the model's GPUs have finished the work that the script has queued."""
         wait_for(self._devices)

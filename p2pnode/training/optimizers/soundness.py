@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -26,6 +27,26 @@ def unsound_parameters(optimizer: Optimizer, *, scalars_are_finite: bool = True)
         if math.isnan(size) or (math.isinf(size) and (scalars_are_finite or entry.dim() >= min(1, parameter.dim())))
     )
     return list(dict.fromkeys(found))
+
+
+def constructed_state(optimizer: Optimizer) -> dict[Tensor, dict[str, Any]]:
+    """Returns each parameter's state with one number in place of each tensor, if that is all that the tensors hold.
+
+    Only a constructor leaves such a state. The result is empty for any other.
+    """
+    states = {one: state for one, state in optimizer.state.items() if isinstance(one, Tensor) and state}
+    entries = [entry for state in states.values() for entry in state.values()]
+    if not all(isinstance(each, int | float) or _is_uniform(each) for each in entries):
+        return {}
+    return {
+        parameter: {name: one.flatten()[0].item() if isinstance(one, Tensor) else one for name, one in state.items()}
+        for parameter, state in states.items()
+    }
+
+
+def _is_uniform(entry: object) -> bool:
+    is_plain = type(entry) is Tensor and entry.layout == torch.strided and not entry.is_complex() and entry.numel()
+    return bool(is_plain and isinstance(entry, Tensor) and entry.min() == entry.max())
 
 
 def is_damaged(buffer: Tensor) -> bool:

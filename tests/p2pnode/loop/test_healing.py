@@ -6,6 +6,7 @@ from torch import nn
 from torch.nn.utils.parametrizations import spectral_norm
 
 from p2pnode.errors import RunFailed
+from p2pnode.loop.healing import SCALE_MIN
 from tests.loops import EXACT, Loop, codes_of, homes_for, warnings_of
 from tests.raising import raises
 
@@ -46,7 +47,7 @@ class Eager(torch.optim.Optimizer):
 
     def __init__(self, parameters):
         super().__init__(parameters, {})
-        self.state.update({each: {"norm": torch.zeros(())} for each in self.param_groups[0]["params"]})
+        self.state.update({each: {"norm": torch.ones(())} for each in self.param_groups[0]["params"]})
 
     @torch.no_grad()
     def step(self):
@@ -124,7 +125,7 @@ def test_teacher_heals_after_an_accident_in_the_first_round(tmp_path):
 def test_optimizer_that_makes_its_state_at_the_start_keeps_its_tensors(tmp_path, factor):
     loop = Unlucky(bad=[7], factor=factor, optimizer=Eager)
     loop.run(homes_for(loop.model, tmp_path, rounds=4, **EXACT)[0])
-    assert all(0 < state["norm"] < math.inf for state in loop.optimizer.state.values())
+    assert all(1 < state["norm"] < math.inf for state in loop.optimizer.state.values())
 
 
 def test_last_round_heals_if_the_loop_ends_within_it(tmp_path):
@@ -162,6 +163,20 @@ def test_collapsed_scale_is_put_back(tmp_path):
     [home] = homes_for(loop.model, tmp_path, rounds=12, **EXACT)
     assert run_scaled(loop, home).get_scale() == 64
     assert any("GradScaler" in text for text in warnings_of(home))
+
+
+def test_scaler_outlasts_a_bad_record_in_every_epoch(tmp_path):
+    loop = Unlucky(bad=range(0, 200, 3))
+    [home] = homes_for(loop.model, tmp_path, rounds=30, **EXACT)
+    assert run_scaled(loop, home).get_scale() >= SCALE_MIN
+
+
+def test_buffer_at_minus_infinity_heals_if_it_spoils_the_rounds(tmp_path):
+    loop = Unlucky(Centred)
+    with loop.attach(homes_for(loop.model, tmp_path, rounds=6, **EXACT)[0]) as network:
+        loop.train(7).model[1].mean[0] = -math.inf
+        loop.train(17)
+    assert network.result.discarded == 1
 
 
 def test_scaler_that_skips_all_later_steps_fails_the_run(tmp_path):

@@ -42,8 +42,9 @@ def test_sites_with_their_own_code_are_told_to_fit_their_schedules(tmp_path):
     assert told(home, 90, 200, script=("python", "train.py")) == (
         "with 200 steps, each script keeps its own learning rate schedule; the outer step's rate rises from 0.308 to "
         "0.7 at step 90, and falls to 0.21 by the new end. Remedy: each site must fit its schedule to the new length "
-        "of 200 rounds, which are 800 optimizer steps here, and start its node again. A script's own checkpoint "
-        "restores the old length too, so make the scheduler anew, and advance it to network.global_step"
+        "of 200 rounds, which are 800 optimizer steps here, and start its node again. A script also fits its steps= "
+        "and its epochs. Its own checkpoint restores the old length, so make the scheduler anew, and advance it to "
+        "network.global_step"
     )
     [home] = homes_for(a_model(), tmp_path / "plain", rounds=100, outer_momentum=0.0)
     note = told(home, 20, 50, task="job.py:task")

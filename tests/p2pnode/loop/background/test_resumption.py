@@ -9,6 +9,9 @@ from torch.optim.lr_scheduler import OneCycleLR
 from torch.utils.data import DataLoader
 
 import p2pnode
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.loop.background.pace import steps_before
 from p2pnode.loop.background.resumption import RateWatch
 from p2pnode.loop.entry_points import ATTACH
 from p2pnode.network.codec import RATE_UNIT, Rate
@@ -45,15 +48,33 @@ def manuals_loop(home, epochs, stop_at=None):
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
 @pytest.mark.parametrize(
     ("rounds", "options"),
-    [(6, EXACT), (6, {"name": "trimmed"}), (4, EXACT | {"training": {"loop_rounds": 4}})],
+    [
+        (6, EXACT | {"overlap": True}),
+        (6, EXACT),
+        (6, {"name": "trimmed"}),
+        (4, EXACT | {"training": {"loop_rounds": 4}}),
+    ],
 )
 def test_manuals_loop_resumes_its_batches_and_its_schedule(tmp_path, rounds, options):
     [twin], [home] = (homes_for(a_model(), tmp_path / name, rounds=rounds, **options) for name in "ab")
     whole = manuals_loop(twin, 3)
     manuals_loop(home, 3, stop_at=13)
     resumed = manuals_loop(home, 3)
-    assert (len(whole), resumed) == (21, whole[11 if rounds == 4 else 12 :])
+    # Under overlap, the site may have stopped before the third round's outcome.
+    assert len(whole) == 21
+    assert resumed in [whole[first:] for first in ([11] if rounds == 4 else [8, 12] if "overlap" in options else [12])]
     assert not codes_of(home)
+
+
+@pytest.mark.parametrize("steps", [240, 1200])
+def test_site_keeps_its_place_if_its_plan_grows_with_the_rounds(tmp_path, steps):
+    def steps_of_round_30(rounds):
+        [home] = homes_for(
+            a_model(), tmp_path / str(rounds), rounds=rounds, training={"loop_rounds": 60}, local_steps=10
+        )
+        return steps_before(Genesis.load(home.genesis), NodeConfig.load(home.config), steps * rounds // 60)(30)
+
+    assert steps_of_round_30(60) == steps_of_round_30(90) == steps // 2
 
 
 def test_global_step_never_exceeds_the_plan(tmp_path):
@@ -63,7 +84,7 @@ def test_global_step_never_exceeds_the_plan(tmp_path):
         while not network.finished:
             seen.append(network.global_step)
             loop.train()
-    assert seen == [*range(6), *[6] * 6]
+    assert seen == [*range(6), *[6] * 4]
     assert "plan the 12 steps" in warnings_of(home)[0]
 
 
