@@ -14,6 +14,7 @@ collapsed is put back too.
 """
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -41,6 +42,12 @@ COLLAPSE = 2**10
 
 SCALE_MIN = 2.0**-14
 """No sound gradients need a smaller scale, and in float16 they would vanish."""
+
+HARMLESS_ROUNDS = 2
+"""A tensor is not finite by design if so many rounds have succeeded with it.
+
+One round would be too few, since damage in a round's last step shows only in the next.
+"""
 
 ACCIDENTS_MAX = 3
 """So many unsound rounds never fail a long run, even if they are most of those since a restart."""
@@ -112,7 +119,7 @@ class Healer:
             warn(Finding("run.state-reset", "note", text, _REMEDY))
         self._small = {name for name, each in model.module.named_parameters() if _is_small_and_frozen(each)}
         self._small |= (buffers := set(small_buffers(model.module)))
-        self._looks, self._by_design = 0, set[str]()
+        self._looks, self._harmless = 0, Counter[str]()
         self._heal_tensors()
         self._small = buffers
 
@@ -186,7 +193,7 @@ class Healer:
         now, unsound = self._model.snapshot([*tensors.values()]), {}
         for index, (name, tensor) in enumerate(tensors.items()):
             if is_finite(values := now.rows(index, None)):
-                self._sound[name] = Snapshot([tensor], [values])
+                self._sound[name], self._harmless[name] = Snapshot([tensor], [values]), 0
             else:
                 unsound[name] = values
         suspects = [name for name in unsound if name in self._sound or name in self._changes.drifting]
@@ -195,10 +202,11 @@ class Healer:
         healed, lost = [], []
         for name in suspects:
             sound, values = self._sound.get(name), unsound[name]
-            if not has_failed:
-                self._sound.pop(name, None)
-                self._by_design.add(name)
-            elif name in self._by_design or not (self._looks or tensors[name] in own or is_damaged(values)):
+            if not (self._looks or tensors[name] in own or is_damaged(values)):  # The first pass has filled a mask.
+                self._harmless[name] = HARMLESS_ROUNDS
+            elif not has_failed:
+                self._harmless[name] += 1
+            elif self._harmless[name] >= HARMLESS_ROUNDS:
                 continue
             elif sound is not None and sound.values[0].shape == values.shape:
                 sound.restore([tensors[name]])

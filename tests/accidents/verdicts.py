@@ -77,6 +77,8 @@ def _read(note, trace, found, run):
             named = _named(_RESETS, note.text)
             # A task's buffer that is as new changes no training, and so is not among the differences.
             as_new = {part for step in trace.steps if step.round for part in step.fresh}
+            if trace.draw.is_task and trace.draw.round == ROUNDS - 1:  # No later step shows that buffer.
+                as_new.add(BUFFERS)
             return named, named <= found.keys() | as_new
         case "attach.optimizer-not-resumed":
             named = _named(_NOT_RESUMED, note.text)

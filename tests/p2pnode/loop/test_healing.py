@@ -179,6 +179,14 @@ def test_buffer_at_minus_infinity_heals_if_it_spoils_the_rounds(tmp_path):
     assert network.result.discarded == 1
 
 
+def test_buffer_heals_if_the_scaler_shows_the_damage_only_in_the_next_round(tmp_path):
+    loop = Unlucky(Centred, [7])
+    [home] = homes_for(loop.model, tmp_path, rounds=5, **EXACT)
+    run_scaled(loop, home)
+    assert loop.is_sound
+    assert not any("late" in text for text in warnings_of(home))
+
+
 def test_scaler_that_skips_all_later_steps_fails_the_run(tmp_path):
     loop = Unlucky(bad=range(4, 100))
     with raises("run.failed", RunFailed, match="skips every step"):
