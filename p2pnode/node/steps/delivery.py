@@ -52,6 +52,9 @@ _BACKOFF_MAX = 8
 _DEFERRALS_MAX = 256
 """Without a codec, a node puts a request off at most so often. A peer may have lost its vector in a crash."""
 
+_DEFERRALS_PER_DEADLINE = 4
+"""The pause grows by a deadline after so many. A node that has just started has far too short a deadline."""
+
 
 def may_offer(nbytes: int, *, chained: bool) -> bool:
     """Returns whether a network with vectors of this size offers any of them."""
@@ -199,7 +202,8 @@ class Delivery:
                 return []
             slot = slot._replace(sub_round=0)  # The usual delay of a later sub-round includes no transfer.
         can_wait = self._chained and not self._progress.plan.total
-        pause = self._deadline(slot) * (_BACKOFF_MAX if can_wait else min(2**attempt, _BACKOFF_MAX))
+        backoff = max(2**attempt, self._deferrals[header] // _DEFERRALS_PER_DEADLINE)
+        pause = self._deadline(slot) * (_BACKOFF_MAX if can_wait else min(backoff, _BACKOFF_MAX))
         return [SetTimer(RequestVector(header, holders, attempt), pause)]
 
     def _ask_holder(self, timer: RequestVector) -> list[Action]:

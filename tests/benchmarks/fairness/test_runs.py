@@ -5,6 +5,7 @@ import pytest
 from benchmarks.fairness.runs import outcome_of
 from benchmarks.fairness.schedules import Schedule, Site, Withholding
 from benchmarks.fairness.search import FAIR_SHARE, climb
+from p2pnode.node.steps import delivery
 from p2pnode.node.steps.delivery import Delivery
 from p2pnode.protocols.steps import attendance
 from p2pnode.protocols.steps.progress import Progress
@@ -50,6 +51,15 @@ def test_site_that_restarts_on_a_busy_link_counts_again_only_because_it_asks_no_
     assert outcome_of(schedule).counted[0] > 0.75
     monkeypatch.setattr(Delivery, "_is_downloading", lambda *_: False)
     assert outcome_of(schedule).counted[0] < 0.5
+
+
+@pytest.mark.long
+def test_restarted_site_outwaits_transfers_that_take_a_thousand_of_its_first_deadlines(monkeypatch):
+    sites = Site(1.0), Site(1.0, pauses_in=3, pause=0.6, restarts=True), *[Site(1.0, upload=0.5)] * 2
+    schedule = Schedule("trimmed", sites, 1, 14, unit_s=60.0, transfer=4)
+    assert outcome_of(schedule).counted[1] > 0.75
+    monkeypatch.setattr(delivery, "_DEFERRALS_PER_DEADLINE", 1000)
+    assert outcome_of(schedule).counted[1] < 0.5
 
 
 @pytest.mark.long
