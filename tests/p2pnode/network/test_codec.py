@@ -120,10 +120,10 @@ ONE_OF_EACH = [
     RoundMessage(HEADER.slot, Vouch(b"d" * 32, 1)),
     Described(b"{}"),
     Entered(300),
-    Rate(300, 2**40),
     Available(Slot(3), b"d" * 32, b"b" * 32, b"c" * 32, 70),
     Pull(Slot(3), b"c" * 32, 9),
     Gone(b"c" * 32),
+    Rate(300, 2**40),
 ]
 CHOSEN = Prepared(1, Choice(b"b" * 32, ((0, b"d" * 32), (200, b"e" * 32))), SIGNATURES)
 IN_ROUNDS = [
@@ -163,7 +163,7 @@ def decodes_only_to_itself(data):
 
 def test_each_kind_of_message_comes_back_from_its_encoding():
     assert {type(message) for message in ONE_OF_EACH} == set(get_args(WireMessage))
-    assert [encode(message)[1] for message in ONE_OF_EACH] == list(range(1, 29))
+    assert [encode(message)[1] for message in ONE_OF_EACH] == list(range(1, 30))
     assert [decode(encode(message)) for message in ONE_OF_EACH] == ONE_OF_EACH
 
 

@@ -33,6 +33,7 @@ TOPIC_OF_MESSAGE = {
         "protocol",
     ),
     **dict.fromkeys(("approval", "stop", "wish", "offer", "renewal", "prepare", "commit", "decision"), "protocol"),
+    "rate": "schedule",
 }
 
 

@@ -16,6 +16,8 @@ from p2pnode.training.optimizers.rollback import pack, unpack
 from tests.raising import raises
 from tests.small_trainer import a_trainer, advance, net
 
+pytestmark = pytest.mark.long
+
 SCHEDULES = {
     "cosine": CosineAnnealingLR,
     "one cycle": lambda adam, length: OneCycleLR(adam, 0.1, length),
