@@ -511,3 +511,16 @@ def test_only_a_view_has_a_base():
     rows = torch.zeros(2, 3)
     assert rows._base is None
     assert rows.unbind()[0]._base is rows
+
+
+@asserts("_schedulers", "_last_lr")
+def test_scheduler_lists_its_parts_and_saves_its_last_rates():
+    sgd = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.5)
+    parts = [torch.optim.lr_scheduler.ExponentialLR(sgd, 0.9) for _ in range(2)]
+    for whole in (
+        torch.optim.lr_scheduler.SequentialLR(sgd, parts, [1]),
+        torch.optim.lr_scheduler.ChainedScheduler(parts),
+    ):
+        assert list(whole._schedulers) == parts
+        assert whole.state_dict()["_last_lr"] == [0.5]
+        assert len(whole.state_dict()["_schedulers"]) == 2

@@ -190,6 +190,8 @@ class Healer:
         statistics and personal layers count as damaged only in a round that has failed.
         """
         tensors, own = self._tensors(), set(self._model.own)
+        if not tensors:
+            return []
         now, unsound = self._model.snapshot([*tensors.values()]), {}
         for index, (name, tensor) in enumerate(tensors.items()):
             if is_finite(values := now.rows(index, None)):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from p2pnode.testbed.testnet.provider import NodeView
 from p2pnode.testbed.testnet.soak import GROWTH_MAX, _resident_mib
+from tests.machines import require_linux
 
 QUARTERS = 4
 
@@ -46,6 +47,7 @@ class Sample:
 
 def measure(node: NodeView, seconds: float) -> Sample | None:
     """Returns a sample at the node's latest status, or None if its process has ended."""
+    require_linux()
     assert node.pid is not None
     process, home, log = Path(f"/proc/{node.pid}"), 0, 0
     try:

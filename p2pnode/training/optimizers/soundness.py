@@ -67,7 +67,7 @@ def _floats_in(state: object) -> Iterator[Tensor]:
         if hasattr(state := local(state), "__tensor_flatten__"):
             yield from _floats_in([getattr(state, name) for name in state.__tensor_flatten__()[0]])
         elif state.is_sparse:
-            yield from _floats_in(state._values())
+            yield from _floats_in(state.coalesce().values())
         elif state.is_floating_point() and state.element_size() > 1 and state.layout == torch.strided and state.numel():
             yield state
     elif isinstance(state, float):
