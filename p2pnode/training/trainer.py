@@ -138,7 +138,7 @@ class Trainer:
         """What the user set up, and this training does not follow."""
         self.resets = notices.Notices()
         """The state that this training has reset or left out, because it was not finite."""
-        self._failures = 0
+        self._failures, self._failed_step = 0, -1
         average = schedule.average_samples
         self._weight = 1.0 if average is None else min(WEIGHT_MAX, len(indices) / average)
         self.samples = len(indices)
@@ -349,7 +349,7 @@ class Trainer:
         Raises:
             NonFinite: if the vector has NaN or infinity; the optimiser's state is unchanged.
         """
-        with self._new_step():
+        with self._new_step(t):
             stepped = self._stepped(t)
             length = len(self._model.exchanged)
             vector, self._next_personal = stepped[:length], stepped[length:].clone()
@@ -366,7 +366,7 @@ class Trainer:
         start = base if self._schedule.proximal is None else base.to(self._device)
         self._start = base, model.personal.clone()
         taken = 0 if ahead is None else self._resume(ahead, t)
-        with self._new_step(resumed=taken > 0), ExitStack() as in_the_end:
+        with self._new_step(t, resumed=taken > 0), ExitStack() as in_the_end:
             in_the_end.callback(self._load, *self._start)
             with self._steps_of(t):
                 while taken < self._recipe.local_steps and not (taken and enough(taken)):
@@ -421,7 +421,7 @@ class Trainer:
         """
         assert self.private is not None
         assert self._schedule.clip_samples is not None
-        with self._new_step(), self._model_at(base), self.computing:
+        with self._new_step(t), self._model_at(base), self.computing:
             # In float32, the squares of a tiny mean underflow, and one sample could decide whether `clip` applies.
             mean = self._penalised(self._clipped(to_host(self._computed(t)).double()))
             total = mean * (-self.private.budget.batch / self._schedule.clip_samples)
@@ -485,7 +485,7 @@ class Trainer:
             ShapeMismatch: if `at` has another shape or dtype.
             NonFinite: if the direction has NaN or infinity; the momentum is unchanged.
         """
-        with self._new_step():
+        with self._new_step(t):
             with nullcontext() if at is None else self._model_at(at):
                 direction = self._gradient(t)
             if self._recipe.momentum_placement == "worker":
@@ -510,7 +510,7 @@ class Trainer:
             vector = self._momentum.descend(self._model.vector, direction, t)
             require_finite(vector, t)
             return to_host(vector)
-        with self._new_step():
+        with self._new_step(t):
             vector = self._momentum.descend(self._model.vector, self._momentum.advance(direction, t), t)
             require_finite(vector, t)
         return to_host(vector)
@@ -557,8 +557,8 @@ class Trainer:
             self._model.refresh()
 
     @contextmanager
-    def _new_step(self, *, resumed: bool = False) -> Iterator[None]:
-        """Surrounds a step, and abandons it if its result is not finite.
+    def _new_step(self, t: int, *, resumed: bool = False) -> Iterator[None]:
+        """Surrounds step t, and abandons it if its result is not finite.
 
         It first abandons any earlier step that was not adopted, unless that step is being `resumed`.
         """
@@ -573,8 +573,9 @@ class Trainer:
         except NonFinite:
             self.abandon_step()
             self._reset_unsound_buffers()
-            self._failures += 1
-            if self._failures == FAILURES_MAX:
+            is_new, self._failed_step = t != self._failed_step, t
+            self._failures += is_new
+            if is_new and self._failures == FAILURES_MAX:
                 self._optimiser.forget()
                 self.resets.add(
                     f"{FAILURES_MAX} updates in a row were not finite, so the optimizer's state starts afresh, in "

@@ -21,7 +21,7 @@ from tests.loops import codes_of, homes_for
 
 ALL_KINDS = pytest.mark.kinds("cuda", "xpu", "mps")
 
-ROUND_WAITS_MAX, VALIDATION_WAITS_MAX = 16, 16
+ROUND_WAITS_MAX, VALIDATION_WAITS_MAX = 20, 16
 
 OF_THE_SEARCH = ("copies.py", "host_copies.py", "devices.py")
 """The search for copies waits in these files."""

@@ -1,6 +1,7 @@
 """Finds NaN and infinity in an optimizer's state and in buffers, which no later gradient removes."""
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -57,8 +58,16 @@ def is_damaged(buffer: Tensor) -> bool:
 def _largest(tensors: Iterable[Tensor]) -> list[float]:
     """Returns a number for each tensor that is finite if all its elements are, and NaN if one of them is."""
     # Unlike a sum, the extremes cannot overflow.
-    extremes = [torch.stack(torch.aminmax(each.detach())) for each in tensors]
-    return [high if math.isinf(high) else low for low, high in map(Tensor.tolist, each_on_host(extremes, copied=False))]
+    extremes = [torch.aminmax(each.detach()) for each in tensors]
+    places = defaultdict[tuple[torch.device, torch.dtype], list[int]](list)
+    for index, (low, _) in enumerate(extremes):
+        places[low.device, low.dtype].append(index)
+    stacks = (torch.stack([one for index in each for one in extremes[index]]).view(-1, 2) for each in places.values())
+    found = [0.0] * len(extremes)
+    for indices, pairs in zip(places.values(), each_on_host(stacks, copied=False), strict=True):
+        for index, (low, high) in zip(indices, pairs.tolist(), strict=True):
+            found[index] = high if math.isinf(high) else low
+    return found
 
 
 def _floats_in(state: object) -> Iterator[Tensor]:
