@@ -54,10 +54,10 @@ def silent_commands(call, home, cause):
 @pytest.mark.long
 @pytest.mark.parametrize("recipe", ["trimmed", "consensus"])
 def test_commands_state_an_error_of_the_users_code_until_the_run_goes_on(tmp_path, monkeypatch, call, recipe):
-    def unreadable(trainer, *, true=Trainer._new_step, left=iter(range(3)), **options):  # noqa: B008
+    def unreadable(trainer, t, *, true=Trainer._new_step, left=iter(range(3)), **options):  # noqa: B008
         if next(left, None) is None:
             raise KeyError("no such image")
-        return true(trainer, **options)
+        return true(trainer, t, **options)
 
     _, [home] = found_network(tmp_path, 1, steps=STEPS, recipe={"name": recipe, "local_steps": 1})
     with monkeypatch.context() as broken:
