@@ -14,8 +14,8 @@ collapsed is put back too.
 """
 
 import math
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -31,7 +31,7 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.weights.changes import ChangeDetector
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.loop.weights.snapshot import Snapshot
-from p2pnode.training.optimizers.soundness import constructed_state, is_damaged, unsound_parameters
+from p2pnode.training.optimizers.soundness import constructed_state, is_damaged, unsound_parameters, zeroed_if_unsound
 from p2pnode.training.parameters.flat_model import is_finite
 from p2pnode.training.parameters.normalisation import running_statistics
 from p2pnode.training.parameters.sharded import local
@@ -66,12 +66,36 @@ class _Followed:
     Args:
         groups: the finite numbers of each parameter group at the end of the last round.
         constructed: the state that its constructor has made, if any; see `constructed_state`.
+        has_brought_state: whether it had a state before its first step, from its constructor or from a checkpoint.
         scalars_are_finite: False if single numbers of its state are infinite by design; None before its first round.
     """
 
     groups: list[dict[str, float]]
     constructed: dict[Tensor, dict[str, Any]]
+    has_brought_state: bool
     scalars_are_finite: bool | None = None
+
+
+class _EmptiedState(dict[str, Any]):
+    """Takes the place of a parameter's state, if it is unknown whether the optimizer can make a new one.
+
+    An optimizer that can finds it empty. One that reads a missing entry instead gets the `former` entries back, with
+    zeros for those that were not finite.
+    """
+
+    def __init__(self, former: dict[str, Any]) -> None:
+        self._former = former
+
+    def __missing__(self, key: str) -> Any:  # noqa: ANN401
+        if key not in self._former:
+            raise KeyError(key)
+        self.update({name: zeroed_if_unsound(entry) for name, entry in self._former.items() if name not in self})
+        self._former = {}
+        return self[key]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """The script's checkpoints must load with `weights_only`, and without p2pnode."""
+        return OrderedDict(self).__reduce__()
 
 
 @dataclass(slots=True)
@@ -111,7 +135,7 @@ class Healer:
         self._scales = WeakKeyDictionary[GradScaler, _Scale]()
         self._unsound_rounds, self._last_unsound, self._last_fault = 0, -1, ""
         self._sound: dict[str, Snapshot] = {}
-        """The last finite values of each tensor, by its name."""
+        """The last values of each tensor that were finite, or infinite by design, by its name."""
         if not is_finite(running_statistics(model.norm_layers)):  # An earlier release may have saved them so.
             for layer in model.norm_layers:
                 layer.reset_running_stats()
@@ -119,7 +143,8 @@ class Healer:
             warn(Finding("run.state-reset", "note", text, _REMEDY))
         self._small = {name for name, each in model.module.named_parameters() if _is_small_and_frozen(each)}
         self._small |= (buffers := set(small_buffers(model.module)))
-        self._looks, self._harmless = 0, Counter[str]()
+        self._looks, self._harmless = 0, Counter({(name, False): HARMLESS_ROUNDS for name in self._tensors()})
+        """How many rounds have succeeded while a tensor was not finite, by its name and by whether it had NaN."""
         self._heal_tensors()
         self._small = buffers
 
@@ -127,7 +152,7 @@ class Healer:
         """Notes an optimizer of the model that is about to step."""
         if optimizer not in self._optimizers:
             groups = [*map(_finite_numbers, optimizer.param_groups)]
-            self._optimizers[optimizer] = _Followed(groups, constructed_state(optimizer))
+            self._optimizers[optimizer] = _Followed(groups, constructed_state(optimizer), any(optimizer.state.values()))
 
     def follow_scaler(self, scaler: GradScaler) -> None:
         """Notes a scaler that steps an optimizer of the model."""
@@ -138,10 +163,8 @@ class Healer:
         """Resets all that is not finite, and says so. Call it before the node takes the model in this round."""
         scales = [(scaler, scale, scaler.get_scale()) for scaler, scale in list(self._scales.items())]
         faults = [text for each in list(self._optimizers.items()) for text in self._heal_optimizer(*each)]
-        has_failed = bool(faults) or any(
-            scale.last is not None and (now < scale.last or not now) for _, scale, now in scales
-        )
-        faults = (of_tensors := self._heal_tensors(has_failed=has_failed)) + faults
+        has_skipped = any(scale.last is not None and (now < scale.last or not now) for _, scale, now in scales)
+        faults = (of_tensors := self._heal_tensors(has_failed=bool(faults), has_skipped=has_skipped)) + faults
         for scaler, scale, now in scales:
             faults += _heal_scale(scaler, scale, now, cause_is_gone=bool(of_tensors))
         self._looks += 1
@@ -166,10 +189,13 @@ class Healer:
 
     def _heal_optimizer(self, optimizer: Optimizer, followed: _Followed) -> Iterator[str]:
         name, is_first = type(optimizer).__name__, followed.scalars_are_finite is None
+        if followed.has_brought_state:  # A state that the optimizer has filled no longer needs the former one.
+            filled = [key for key, state in optimizer.state.items() if isinstance(state, _EmptiedState) and state]
+            optimizer.state.update({key: dict(optimizer.state[key]) for key in filled})
         unsound = unsound_parameters(optimizer, scalars_are_finite=bool(followed.scalars_are_finite))
         if unsound:
             for parameter in unsound:
-                _start_afresh(optimizer, parameter, followed.constructed.get(parameter))
+                _start_afresh(optimizer, parameter, followed)
             names: dict[Tensor, str] = {each: key for key, each in self._model.module.named_parameters()}
             listed = _listed(names.get(each, "a parameter") for each in unsound)
             yield f"the state of the optimizer {name} had NaN or infinity for {listed}, and starts afresh there"
@@ -183,11 +209,12 @@ class Healer:
                     yield f"{key!r} of the optimizer {name} was {now}, and got the value of the last round"
         followed.groups = [*map(_finite_numbers, optimizer.param_groups)]
 
-    def _heal_tensors(self, *, has_failed: bool = False) -> list[str]:
-        """Restores each tensor that an accident has damaged, and copies the finite ones. Returns what it did.
+    def _heal_tensors(self, *, has_failed: bool = False, has_skipped: bool = False) -> list[str]:
+        """Restores each tensor that an accident has damaged, and copies the sound ones. Returns what it did.
 
         A buffer may be infinite or NaN by design, as a mask is that its first pass fills. So other tensors than
-        statistics and personal layers count as damaged only in a round that has failed.
+        statistics and personal layers count as damaged only in a round that has failed. A scaler also skips sound
+        steps now and then. So a round in which it `has_skipped` one counts only against NaN and +∞, which no mask has.
         """
         tensors, own = self._tensors(), set(self._model.own)
         if not tensors:
@@ -195,20 +222,26 @@ class Healer:
         now, unsound = self._model.snapshot([*tensors.values()]), {}
         for index, (name, tensor) in enumerate(tensors.items()):
             if is_finite(values := now.rows(index, None)):
-                self._sound[name], self._harmless[name] = Snapshot([tensor], [values]), 0
-            else:
+                del self._harmless[name, False]
+            elif self._harmless[name, False] < HARMLESS_ROUNDS or values.isnan().any():
                 unsound[name] = values
+                continue
+            self._sound[name] = Snapshot([tensor], [values])
+            del self._harmless[name, True]
         suspects = [name for name in unsound if name in self._sound or name in self._changes.drifting]
         has_failed |= any(tensors[name] in own for name in suspects)
         has_failed |= bool(suspects) and not all(is_finite(local(each)) for each in self._model.exchanged)
         healed, lost = [], []
         for name in suspects:
             sound, values = self._sound.get(name), unsound[name]
-            if not (self._looks or tensors[name] in own or is_damaged(values)):  # The first pass has filled a mask.
-                self._harmless[name] = HARMLESS_ROUNDS
-            elif not has_failed:
-                self._harmless[name] += 1
-            elif self._harmless[name] >= HARMLESS_ROUNDS:
+            has_nan, may_be_mask = bool(values.isnan().any()), tensors[name] not in own and not is_damaged(values)
+            if may_be_mask and not self._looks:  # The first pass has filled it.
+                self._harmless[name, has_nan] = HARMLESS_ROUNDS
+            elif not has_failed and (may_be_mask or not has_skipped):
+                self._harmless[name, has_nan] += 1
+                if has_nan and sound is not None and self._harmless[name, has_nan] == HARMLESS_ROUNDS:
+                    self._warn(_left_with_nan(name))
+            elif self._harmless[name, has_nan] >= HARMLESS_ROUNDS:
                 continue
             elif sound is not None and sound.values[0].shape == values.shape:
                 sound.restore([tensors[name]])
@@ -233,23 +266,31 @@ class Healer:
 
 
 @torch.no_grad()
-def _start_afresh(optimizer: Optimizer, parameter: Tensor, first: Mapping[str, Any] | None) -> None:
-    """Gives a parameter the `first` state that the optimizer's constructor has made, or else deletes its state.
+def _start_afresh(optimizer: Optimizer, parameter: Tensor, followed: _Followed) -> None:
+    """Gives a parameter the state that the optimizer's constructor has made, or else deletes its state.
 
     Most optimizers make a missing state in their next step. The Adagrad of an older torch does not, and a CUDA graph
     goes on writing to the tensors that it has captured. These get zeros.
     """
-    state = optimizer.state[parameter]
+    state, first = optimizer.state[parameter], followed.constructed.get(parameter)
     if first is None and (isinstance(optimizer, Adagrad) or optimizer.defaults.get("capturable")):
         first = {name: float(name == "mu_product") for name in state}  # Only NAdam has a product.
     if first is None:
         del optimizer.state[parameter]
+        if followed.has_brought_state:
+            optimizer.state[parameter] = _EmptiedState(state)
         return
     for name, entry in list(state.items()):
         if name not in first:
             del state[name]
         else:
             state[name] = entry.fill_(first[name]) if isinstance(entry, Tensor) else first[name]
+
+
+def _left_with_nan(name: str) -> Finding:
+    text = f"{name} has got NaN. Training does not fail with it, so the node has not reset it"
+    remedy = "if your validation reads it, restore it yourself, and check each batch before the model sees it"
+    return Finding("run.state-reset", "note", text, remedy)
 
 
 def _heal_scale(scaler: GradScaler, scale: _Scale, now: float, *, cause_is_gone: bool) -> Iterator[str]:

@@ -9,6 +9,10 @@ _SAVED_LENGTH = (
     ". A script also fits its steps= and its epochs. Its own checkpoint restores the old length, so make the scheduler "
     "anew, and advance it to network.global_step"
 )
+_UNCHANGED_PLAN = (
+    ". If a script keeps its steps=, a restart moves that step to the share of the rounds that are done, and so "
+    "repeats or skips a part of its schedule"
+)
 
 
 def rate_change(present: Genesis, following: Genesis, step: int, config: NodeConfig) -> Finding | None:
@@ -29,10 +33,11 @@ def rate_change(present: Genesis, following: Genesis, step: int, config: NodeCon
     parts += filter(None, [_of_outer_step(present, following, step)])
     whose = "each site must fit its" if is_script else "if it has one, each site must fit that"
     local_steps = config.local_steps or following.resolved_recipe.local_steps
-    remedy = (
-        f"{whose} schedule to the new length of {steps} rounds, which are {steps * local_steps} optimizer steps here, "
-        f"and start its node again{_SAVED_LENGTH * (config.task is None)}"
-    )
+    length = f"which are {steps * local_steps} optimizer steps here"
+    if first_length := training.loop_rounds if config.local_steps is None else None:
+        length = f"which is {steps / first_length:.3g} times the first one"
+    remedy = f"{whose} schedule to the new length of {steps} rounds, {length}, and start its node again"
+    remedy += _SAVED_LENGTH * (config.task is None) + _UNCHANGED_PLAN * bool(first_length)
     return Finding("members.new-length", "note", f"with {steps} steps, {'; '.join(parts)}", remedy * has_own_code)
 
 

@@ -122,7 +122,7 @@ class NodeThread(Backend):
         self._stop_node: Callable[[], object] = lambda: None
         self._stopping = self._is_removed = False
         self._failure: BaseException | None = None
-        self._completed = self._counted = self._expected = self._at_start = 0
+        self._completed = self._counted = self._expected = self._planned_end = self._at_start = 0
         self._warned: set[str] = set()
         self._steps_per_round: StepsPerRound | None = None
         self._steps_before: Callable[[int], int] = lambda _: 0
@@ -169,7 +169,8 @@ class NodeThread(Backend):
         position = self.exchange(trains=True)
         progress.starting, self._at_start = False, checksum(self._model.exchanged)
         left = steps_left(position, self._steps_per_round)
-        self._expected = min(self._steps or 0, left, self._steps_before(position.rounds) - position.global_step)
+        self._planned_end = self._steps_before(position.rounds) if self._steps else 0
+        self._expected = min(self._steps or 0, left, self._planned_end - position.global_step)
         restored = bool(self._restored_steps)
         # A restarted script plans the whole run again. Its first step shows whether it skips the completed ones.
         self._resumed_at = position if position.round and position.state == State.TRAINS and not restored else None
@@ -279,16 +280,25 @@ class NodeThread(Backend):
             return self._position(State.TRAINS, learner.round)
         self._thread.join()
         self._conclude()
-        is_short = self._counted < _MOST * self._expected and not self._skips
-        if trains and is_short and not (self.stopped_early or self._is_removed):
-            text = (
-                f"the network finished after {self._counted} of the script's {self._steps} optimizer steps, so its "
-                "schedules are cut short"
-            )
-            remedy = "raise --patience, or plan fewer steps at this slow site"
-            self.warn(Finding("attach.schedule-cut-short", "note", text, remedy))
+        if trains and not (self.stopped_early or self._is_removed):
+            self._warn_if_cut_short()
         self.stop()
         return self._last_position
+
+    def _warn_if_cut_short(self) -> None:
+        """A loop that skips what it has missed keeps up with its plan, unless the members have shortened the run."""
+        if self._skips:
+            reached, expected = self._last_position.global_step, self._planned_end
+            remedy = "before the members shorten a run, fit the script's schedule to the new length"
+        else:
+            reached, expected = self._counted, self._expected
+            remedy = "raise --patience, or plan fewer steps at this slow site"
+        if reached < _MOST * expected:
+            text = (
+                f"the network finished after {reached} of the script's {self._steps} optimizer steps, so its "
+                "schedules are cut short"
+            )
+            self.warn(Finding("attach.schedule-cut-short", "note", text, remedy))
 
     @property
     def stopped_early(self) -> bool:
@@ -439,7 +449,8 @@ class NodeThread(Backend):
             None,
         )
         planned = self._steps and self._restored_steps + self._steps
-        self._steps_before = steps_before(self._genesis, self._config, planned)
+        taken = self._steps_before(self._genesis.first_step) if self._counted else None
+        self._steps_before = steps_before(self._genesis, self._config, planned, taken)
         if not self._genesis.recipe.secure_aggregation:  # A schedule by epochs shows the size of a site's data.
             node.rates = self._rates.peers = PeerRates(self._genesis.f, shares=self._config.share_scores)
         loop = asyncio.get_running_loop()

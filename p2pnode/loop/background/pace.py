@@ -5,6 +5,7 @@ epochs.
 import math
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
@@ -77,17 +78,30 @@ class StepsPerRound:
         return max(1, math.ceil(steps / rounds))
 
 
-def steps_before(genesis: Genesis, config: NodeConfig, steps: int | None) -> Callable[[int], int]:
+def steps_before(
+    genesis: Genesis, config: NodeConfig, steps: int | None, taken: int | None = None
+) -> Callable[[int], int]:
     """Returns the function that gives the number of a script's optimizer steps in the first t rounds.
 
     `steps` are those of the whole script, if it has stated them. The function never exceeds them. If the network's
     rounds follow from its founder's script, all sites are at the same share of their steps, also after added rounds.
+    But a loop that is under way cannot go back or ahead. If it has `taken` another share before the present network's
+    first round, the rest of its steps is spread over this network's rounds.
     """
     rounds, usual = genesis.training.steps, config.local_steps or genesis.resolved_recipe.local_steps
     is_spread = config.local_steps is None and genesis.training.loop_rounds is not None
-    if steps is not None and is_spread and math.ceil(steps / usual) != rounds:
-        return lambda t: min(-(-steps * t // rounds), steps)
-    return lambda t: min(t * usual, steps or rounds * usual)
+
+    def in_usual_rounds(t: int) -> int:
+        return min(t * usual, steps or rounds * usual)
+
+    if steps is None or not is_spread:
+        return in_usual_rounds
+
+    def spread(first: int, before: int, t: int) -> int:
+        return min(before - (before - steps) * (t - first) // max(1, rounds - first), steps)
+
+    whole = in_usual_rounds if math.ceil(steps / usual) == rounds else partial(spread, 0, 0)
+    return whole if taken is None or taken == whole(genesis.first_step) else partial(spread, genesis.first_step, taken)
 
 
 def steps_left(position: Position, spread: StepsPerRound | None) -> int:

@@ -333,7 +333,7 @@ class NodeStatus:
         self.note_phase()
         now = time.monotonic()
         banned = self._core.scores.all_banned(now)
-        evaluation, scores = self._worker.evaluation, self.scores()
+        scores, (accuracy, loss, evaluated_step) = self.scores(), self._last_score()
         return {
             "name": self._name,
             "network": self._network,
@@ -346,9 +346,9 @@ class NodeStatus:
             "steps_taken": self._steps_taken,
             **self._position(banned, now),
             "connected": self._named(self._mesh.connected),
-            "accuracy": evaluation.accuracy if evaluation else None,
-            "loss": evaluation.loss if evaluation else None,
-            "evaluated_step": self._worker.evaluated_step if evaluation else None,
+            "accuracy": accuracy,
+            "loss": loss,
+            "evaluated_step": evaluated_step,
             "diverged": self._divergence(),
             "scores": None if scores is None else {**scores, "rounds": scores["rounds"][-1:]},
             "privacy": self._worker.privacy,
@@ -377,17 +377,20 @@ class NodeStatus:
             "script_state": None if self.record.script is None else self.record.script.state,
         }
 
+    def _last_score(self) -> tuple[float | None, float | None, int | None]:
+        """Returns the accuracy, the loss and their step. Neither a restart nor a change of the network erases them."""
+        if (evaluation := self._worker.evaluation) is not None:
+            return evaluation.accuracy, evaluation.loss, self._worker.evaluated_step
+        if (earlier := self._earlier) is None:
+            return None, None, None
+        return earlier.status["accuracy"], earlier.status["loss"], earlier.status["evaluated_step"]
+
     def as_last(self, status: StatusJson) -> LastStatus:
         """Returns the present status with what a report needs beyond it."""
         tally, evaluation, earlier = self._worker.tally, self._worker.evaluation, self._earlier
         metrics: object = None if evaluation is None else dict(evaluation.metrics)
-        if evaluation is None and earlier is not None:  # A short restart must not erase the last score.
+        if evaluation is None and earlier is not None:
             metrics = earlier.beyond.get("metrics")
-            status = status | {
-                "accuracy": earlier.status["accuracy"],
-                "loss": earlier.status["loss"],
-                "evaluated_step": earlier.status["evaluated_step"],
-            }
         beyond = {
             "scores": self.scores(),
             "metrics": metrics,

@@ -1,3 +1,4 @@
+import io
 import math
 
 import pytest
@@ -128,6 +129,64 @@ def test_optimizer_that_makes_its_state_at_the_start_keeps_its_tensors(tmp_path,
     assert all(1 < state["norm"] < math.inf for state in loop.optimizer.state.values())
 
 
+class Anchored(torch.optim.Optimizer):
+    """Keeps a momentum, and a copy of the weights. It makes them in the constructor, or else when they are missing."""
+
+    def __init__(self, parameters, *, is_lazy):
+        super().__init__(parameters, {})
+        self.is_lazy = is_lazy
+        for each in self.param_groups[0]["params"]:
+            self.state[each].update(momentum=torch.zeros_like(each), anchor=each.detach().clone() + 1)
+
+    @torch.no_grad()
+    def step(self):
+        for each in self.param_groups[0]["params"]:
+            if self.is_lazy and not self.state[each]:
+                self.state[each].update(momentum=torch.ones_like(each), anchor=torch.tensor(7.0))
+            each -= 0.01 * self.state[each]["momentum"].lerp_(each.grad, 0.5)
+
+
+@pytest.mark.parametrize("is_lazy", [False, True])
+def test_optimizer_that_has_brought_a_state_makes_it_anew_or_keeps_its_sound_entries(tmp_path, is_lazy):
+    loop = Unlucky(bad=[7], optimizer=lambda parameters: Anchored(parameters, is_lazy=is_lazy))
+    weight = loop.model[0].weight
+    anchor = loop.optimizer.state[weight]["anchor"].clone()
+    with loop.attach(homes_for(loop.model, tmp_path, rounds=4, **EXACT)[0]) as network:
+        torch.save(loop.train(9).optimizer.state_dict(), checkpoint := io.BytesIO())
+        loop.train(7)
+    assert network.result.discarded == 1
+    assert loop.is_sound
+    assert (loop.optimizer.state[weight]["anchor"] == (7 if is_lazy else anchor)).all()
+    assert torch.load(io.BytesIO(checkpoint.getvalue()))["state"][0].keys() == {"momentum", "anchor"}
+
+
+class Peak(nn.Module):
+    """Subtracts a running maximum, which starts at −∞ and has a slot that stays so."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("peak", torch.full([9], -math.inf))
+
+    def forward(self, x):
+        self.peak[:8] = torch.maximum(self.peak[:8], x.detach().amax(0))
+        return x - self.peak[:8].clone()
+
+
+@pytest.mark.parametrize("bad", [2, 17])
+def test_buffer_that_is_infinite_by_design_heals_from_nan(tmp_path, bad):
+    loop = Unlucky(Peak, [bad])
+    assert loop.run(homes_for(loop.model, tmp_path, rounds=8, **EXACT)[0]).result.discarded == 1
+
+
+def test_nan_in_a_buffer_that_fails_no_round_is_named(tmp_path):
+    loop = Unlucky(Centred)
+    [home] = homes_for(loop.model, tmp_path, rounds=5, **EXACT)
+    with loop.attach(home):
+        loop.train(7).model[1].late[0] = math.nan
+        loop.train(13)
+    assert any(text.startswith("1.late has got NaN") for text in warnings_of(home))
+
+
 def test_last_round_heals_if_the_loop_ends_within_it(tmp_path):
     loop = Unlucky(LAYERS["personal"], [9])
     [home] = homes_for(loop.model, tmp_path, personal="1", **EXACT)
@@ -185,6 +244,20 @@ def test_buffer_heals_if_the_scaler_shows_the_damage_only_in_the_next_round(tmp_
     run_scaled(loop, home)
     assert loop.is_sound
     assert not any("late" in text for text in warnings_of(home))
+
+
+def test_mask_stays_if_the_scaler_backs_off_soon_after_it_was_set(tmp_path):
+    loop, calls = Unlucky(), iter(range(100))
+    loop.model.register_buffer("mask", torch.zeros(2))
+
+    def overflow(gradient):
+        if (call := next(calls)) == 13:
+            loop.model.mask[1] = -math.inf
+        return gradient * (math.inf if call == 17 else 1)
+
+    loop.model[0].weight.register_hook(overflow)
+    assert run_scaled(loop, homes_for(loop.model, tmp_path, rounds=7, **EXACT)[0]).get_scale() == 32
+    assert loop.model.mask.tolist() == [0, -math.inf]
 
 
 def test_scaler_that_skips_all_later_steps_fails_the_run(tmp_path):
