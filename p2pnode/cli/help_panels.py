@@ -21,7 +21,7 @@ COMMANDS = {
 }
 
 OPTIONS = {
-    Panel.USUAL: "site add remove relay address out nodes byzantine f attack table target seeds train link yes",
+    Panel.USUAL: "site add remove address out nodes byzantine f attack page relay table target seeds train link yes",
     Panel.SITES: "name listen expires renew seal passphrase-file",
     Panel.CONSENT: "terms policy large-start",
     Panel.TABLES: (
@@ -29,7 +29,7 @@ OPTIONS = {
     ),
     Panel.DATA: "classes standardize",
     Panel.LINKS: "link-mbit link-delay engine image device",
-    Panel.WATCHING: "page evaluations tensorboard stall show",
+    Panel.WATCHING: "evaluations tensorboard stall show",
     Panel.FAULTS: "poisoned-share poison-target perturb perturb-seed schedule colluders change beyond-the-bound",
     Panel.SIMULATION: "first-seed parameters real-signatures",
 }

@@ -188,7 +188,7 @@ class NetworkFields(Growing):
         bool,
         Setting(
             "Certify the model of the best round, not of the last.",
-            Panel.SCORES,
+            Panel.USUAL,
             example=True,
             needs=_SCORES,
             inherit=with_recipe,

@@ -118,7 +118,7 @@ class TrainingFields(Growing):
         Setting(
             "Dirichlet concentration of each node's labels: the smaller, the fewer labels a node has. Default: i.i.d. "
             "data.",
-            Panel.DATA,
+            Panel.USUAL,
             example=5.0,
             needs=(
                 Need(
