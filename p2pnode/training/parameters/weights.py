@@ -34,12 +34,13 @@ from p2pnode.errors import ConfigError
 from p2pnode.system.access import require_access
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
+from p2pnode.training.host_copies import each_on_host
 from p2pnode.training.parameters.flat_model import exchanged_parameters
 from p2pnode.training.parameters.methods import invoke
 from p2pnode.training.parameters.model_settings import meaning
 from p2pnode.training.parameters.normalisation import norm_layers
 from p2pnode.training.parameters.personal import CHECKPOINTED, frees_outputs, is_personal
-from p2pnode.training.parameters.sharded import is_sharded
+from p2pnode.training.parameters.sharded import is_sharded, pieces
 from p2pnode.training.parameters.tensors import (
     assign,
     dtype_name,
@@ -438,7 +439,8 @@ def serialized(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> It
     header = json.dumps(entries, sort_keys=True, separators=(",", ":")).encode()
     header += b" " * (-len(header) % _HEADER_BYTES.size)
     yield _HEADER_BYTES.pack(len(header)) + header
-    yield from (data for name in names if tensors[name].numel() for data in raw(tensors[name]))
+    values = (piece for name in names if tensors[name].numel() for piece in pieces(tensors[name]))
+    yield from (data for piece in each_on_host(values, copied=False) for data in raw(piece))
 
 
 def tensor_digest(tensor: Tensor) -> str:
