@@ -126,3 +126,11 @@ def test_copy_goes_on_like_the_original():
     run(rule := p2pnode.Aggregator(1, 100), range(3))
     assert torch.equal(run(copy.deepcopy(rule), range(3, 25)), run(rule, range(3, 25)))
     assert rule.shares[4] < 0.5
+
+
+def test_copy_for_a_line_search_compiles_nothing(monkeypatch):
+    rule = p2pnode.Aggregator(1, 5)
+    for seed in range(2):
+        rule(attacked(seed))
+    monkeypatch.setattr("p2pnode.updates.kernels.compiled", lambda *_, **__: pytest.fail("a kernel was compiled"))
+    copy.deepcopy(rule)(attacked(2))

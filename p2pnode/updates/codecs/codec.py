@@ -2,7 +2,7 @@
 and back.
 """
 
-from typing import Protocol, TypeAlias
+from typing import Protocol, Self, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +32,10 @@ class Codec(Protocol):
     def __hash__(self) -> int:
         """Returns a hash of the codec's identity, so that compiled kernels can be cached for each codec."""
         return id(self)
+
+    def __deepcopy__(self, memo: object) -> Self:
+        """A codec never changes, so a copy of a rule shares it, and compiles none of its kernels again."""
+        return self
 
     def encode(self, values: Vector, out: Bytes) -> None:
         """Encodes whole blocks of float32 `values` into the bytes `out`.
