@@ -14,8 +14,8 @@ collapsed is put back too.
 """
 
 import math
-from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -31,7 +31,7 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.weights.changes import ChangeDetector
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.loop.weights.snapshot import Snapshot
-from p2pnode.training.optimizers.soundness import constructed_state, is_damaged, unsound_parameters, zeroed_if_unsound
+from p2pnode.training.optimizers.soundness import constructed_state, is_damaged, unsound_parameters
 from p2pnode.training.parameters.flat_model import is_finite
 from p2pnode.training.parameters.normalisation import running_statistics
 from p2pnode.training.parameters.sharded import local
@@ -53,6 +53,7 @@ ACCIDENTS_MAX = 3
 """So many unsound rounds never fail a long run, even if they are most of those since a restart."""
 
 _AGAINST_RESETS = "check the data for NaN and extreme values, and lower the learning rate"
+_MAY_NEED_RESTART = " (if only its constructor makes that state, the next step fails: start the script again)"
 _REMEDY = (
     f"if this recurs, {_AGAINST_RESETS}. Restore any other state that the bad step has reached, such as your own "
     "moving average of the weights"
@@ -74,28 +75,6 @@ class _Followed:
     constructed: dict[Tensor, dict[str, Any]]
     has_brought_state: bool
     scalars_are_finite: bool | None = None
-
-
-class _EmptiedState(dict[str, Any]):
-    """Takes the place of a parameter's state, if it is unknown whether the optimizer can make a new one.
-
-    An optimizer that can finds it empty. One that reads a missing entry instead gets the `former` entries back, with
-    zeros for those that were not finite.
-    """
-
-    def __init__(self, former: dict[str, Any]) -> None:
-        self._former = former
-
-    def __missing__(self, key: str) -> Any:  # noqa: ANN401
-        if key not in self._former:
-            raise KeyError(key)
-        self.update({name: zeroed_if_unsound(entry) for name, entry in self._former.items() if name not in self})
-        self._former = {}
-        return self[key]
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """The script's checkpoints must load with `weights_only`, and without p2pnode."""
-        return OrderedDict(self).__reduce__()
 
 
 @dataclass(slots=True)
@@ -164,7 +143,8 @@ class Healer:
         scales = [(scaler, scale, scaler.get_scale()) for scaler, scale in list(self._scales.items())]
         faults = [text for each in list(self._optimizers.items()) for text in self._heal_optimizer(*each)]
         has_skipped = any(scale.last is not None and (now < scale.last or not now) for _, scale, now in scales)
-        faults = (of_tensors := self._heal_tensors(has_failed=bool(faults), has_skipped=has_skipped)) + faults
+        has_failed = bool(faults) or any(_has_skipped_all(*each) for each in scales)
+        faults = (of_tensors := self._heal_tensors(has_failed=has_failed, has_skipped=has_skipped)) + faults
         for scaler, scale, now in scales:
             faults += _heal_scale(scaler, scale, now, cause_is_gone=bool(of_tensors))
         self._looks += 1
@@ -189,16 +169,15 @@ class Healer:
 
     def _heal_optimizer(self, optimizer: Optimizer, followed: _Followed) -> Iterator[str]:
         name, is_first = type(optimizer).__name__, followed.scalars_are_finite is None
-        if followed.has_brought_state:  # A state that the optimizer has filled no longer needs the former one.
-            filled = [key for key, state in optimizer.state.items() if isinstance(state, _EmptiedState) and state]
-            optimizer.state.update({key: dict(optimizer.state[key]) for key in filled})
         unsound = unsound_parameters(optimizer, scalars_are_finite=bool(followed.scalars_are_finite))
         if unsound:
             for parameter in unsound:
-                _start_afresh(optimizer, parameter, followed)
+                _start_afresh(optimizer, parameter, followed.constructed.get(parameter))
             names: dict[Tensor, str] = {each: key for key, each in self._model.module.named_parameters()}
             listed = _listed(names.get(each, "a parameter") for each in unsound)
-            yield f"the state of the optimizer {name} had NaN or infinity for {listed}, and starts afresh there"
+            text = f"the state of the optimizer {name} had NaN or infinity for {listed}, and starts afresh there"
+            is_of_torch = type(optimizer).__module__.startswith("torch.optim.")
+            yield text + _MAY_NEED_RESTART * (followed.has_brought_state and not (followed.constructed or is_of_torch))
         elif is_first:
             followed.scalars_are_finite = not unsound_parameters(optimizer)
         # An optimizer that estimates its own rate keeps that estimate in its groups.
@@ -214,7 +193,7 @@ class Healer:
 
         A buffer may be infinite or NaN by design, as a mask is that its first pass fills. So other tensors than
         statistics and personal layers count as damaged only in a round that has failed. A scaler also skips sound
-        steps now and then. So a round in which it `has_skipped` one counts only against NaN and +∞, which no mask has.
+        steps now and then. So a round in which it `has_skipped` some counts only against NaN and +∞, which no mask has.
         """
         tensors, own = self._tensors(), set(self._model.own)
         if not tensors:
@@ -266,19 +245,17 @@ class Healer:
 
 
 @torch.no_grad()
-def _start_afresh(optimizer: Optimizer, parameter: Tensor, followed: _Followed) -> None:
-    """Gives a parameter the state that the optimizer's constructor has made, or else deletes its state.
+def _start_afresh(optimizer: Optimizer, parameter: Tensor, first: Mapping[str, Any] | None) -> None:
+    """Gives a parameter the `first` state that the optimizer's constructor has made, or else deletes its state.
 
     Most optimizers make a missing state in their next step. The Adagrad of an older torch does not, and a CUDA graph
     goes on writing to the tensors that it has captured. These get zeros.
     """
-    state, first = optimizer.state[parameter], followed.constructed.get(parameter)
+    state = optimizer.state[parameter]
     if first is None and (isinstance(optimizer, Adagrad) or optimizer.defaults.get("capturable")):
         first = {name: float(name == "mu_product") for name in state}  # Only NAdam has a product.
     if first is None:
         del optimizer.state[parameter]
-        if followed.has_brought_state:
-            optimizer.state[parameter] = _EmptiedState(state)
         return
     for name, entry in list(state.items()):
         if name not in first:
@@ -291,6 +268,11 @@ def _left_with_nan(name: str) -> Finding:
     text = f"{name} has got NaN. Training does not fail with it, so the node has not reset it"
     remedy = "if your validation reads it, restore it yourself, and check each batch before the model sees it"
     return Finding("run.state-reset", "note", text, remedy)
+
+
+def _has_skipped_all(scaler: GradScaler, scale: _Scale, now: float) -> bool:
+    """Returns whether the scale has fallen in each step of this round. That is unknown without its `last` value."""
+    return scale.last is not None and scale.steps > 0 and now <= scale.last * scaler.get_backoff_factor() ** scale.steps
 
 
 def _heal_scale(scaler: GradScaler, scale: _Scale, now: float, *, cause_is_gone: bool) -> Iterator[str]:

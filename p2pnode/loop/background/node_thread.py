@@ -449,8 +449,8 @@ class NodeThread(Backend):
             None,
         )
         planned = self._steps and self._restored_steps + self._steps
-        taken = self._steps_before(self._genesis.first_step) if self._counted else None
-        self._steps_before = steps_before(self._genesis, self._config, planned, taken)
+        former = self._steps_before if self._counted else None
+        self._steps_before = steps_before(self._genesis, self._config, planned, former)
         if not self._genesis.recipe.secure_aggregation:  # A schedule by epochs shows the size of a site's data.
             node.rates = self._rates.peers = PeerRates(self._genesis.f, shares=self._config.share_scores)
         loop = asyncio.get_running_loop()

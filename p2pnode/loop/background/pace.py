@@ -79,14 +79,14 @@ class StepsPerRound:
 
 
 def steps_before(
-    genesis: Genesis, config: NodeConfig, steps: int | None, taken: int | None = None
+    genesis: Genesis, config: NodeConfig, steps: int | None, former: Callable[[int], int] | None = None
 ) -> Callable[[int], int]:
     """Returns the function that gives the number of a script's optimizer steps in the first t rounds.
 
     `steps` are those of the whole script, if it has stated them. The function never exceeds them. If the network's
     rounds follow from its founder's script, all sites are at the same share of their steps, also after added rounds.
-    But a loop that is under way cannot go back or ahead. If it has `taken` another share before the present network's
-    first round, the rest of its steps is spread over this network's rounds.
+    But a loop that is under way cannot go back. If its function in the `former` network has taken it further, the rest
+    of its steps is spread over the remaining rounds.
     """
     rounds, usual = genesis.training.steps, config.local_steps or genesis.resolved_recipe.local_steps
     is_spread = config.local_steps is None and genesis.training.loop_rounds is not None
@@ -101,7 +101,13 @@ def steps_before(
         return min(before - (before - steps) * (t - first) // max(1, rounds - first), steps)
 
     whole = in_usual_rounds if math.ceil(steps / usual) == rounds else partial(spread, 0, 0)
-    return whole if taken is None or taken == whole(genesis.first_step) else partial(spread, genesis.first_step, taken)
+    second = genesis.first_step + 1  # With overlap, the loop has already trained for this network's first round.
+    if former is not None and rounds < second:  # The change has ended the run.
+        return former
+    if former is None or former(second) <= whole(second):
+        return whole
+    before_first, before_second = former(genesis.first_step), former(second)
+    return lambda t: before_first if t < second else spread(second, before_second, t)
 
 
 def steps_left(position: Position, spread: StepsPerRound | None) -> int:

@@ -30,17 +30,6 @@ def unsound_parameters(optimizer: Optimizer, *, scalars_are_finite: bool = True)
     return list(dict.fromkeys(found))
 
 
-def zeroed_if_unsound(entry: Any) -> Any:  # noqa: ANN401
-    """Returns an entry of an optimizer's state, with zeros in each of its tensors that was not finite."""
-    if isinstance(entry, float):
-        return entry if math.isfinite(entry) else 0.0
-    tensors = [*_floats_in(entry)]
-    for tensor, size in zip(tensors, _largest(tensors), strict=True):
-        if not math.isfinite(size):
-            tensor.detach().zero_()
-    return entry
-
-
 def constructed_state(optimizer: Optimizer) -> dict[Tensor, dict[str, Any]]:
     """Returns each parameter's state with one number in place of each tensor, if that is all that the tensors hold.
 

@@ -1,4 +1,3 @@
-import io
 import math
 
 import pytest
@@ -129,35 +128,14 @@ def test_optimizer_that_makes_its_state_at_the_start_keeps_its_tensors(tmp_path,
     assert all(1 < state["norm"] < math.inf for state in loop.optimizer.state.values())
 
 
-class Anchored(torch.optim.Optimizer):
-    """Keeps a momentum, and a copy of the weights. It makes them in the constructor, or else when they are missing."""
-
-    def __init__(self, parameters, *, is_lazy):
-        super().__init__(parameters, {})
-        self.is_lazy = is_lazy
-        for each in self.param_groups[0]["params"]:
-            self.state[each].update(momentum=torch.zeros_like(each), anchor=each.detach().clone() + 1)
-
-    @torch.no_grad()
-    def step(self):
-        for each in self.param_groups[0]["params"]:
-            if self.is_lazy and not self.state[each]:
-                self.state[each].update(momentum=torch.ones_like(each), anchor=torch.tensor(7.0))
-            each -= 0.01 * self.state[each]["momentum"].lerp_(each.grad, 0.5)
-
-
-@pytest.mark.parametrize("is_lazy", [False, True])
-def test_optimizer_that_has_brought_a_state_makes_it_anew_or_keeps_its_sound_entries(tmp_path, is_lazy):
-    loop = Unlucky(bad=[7], optimizer=lambda parameters: Anchored(parameters, is_lazy=is_lazy))
-    weight = loop.model[0].weight
-    anchor = loop.optimizer.state[weight]["anchor"].clone()
-    with loop.attach(homes_for(loop.model, tmp_path, rounds=4, **EXACT)[0]) as network:
-        torch.save(loop.train(9).optimizer.state_dict(), checkpoint := io.BytesIO())
-        loop.train(7)
-    assert network.result.discarded == 1
-    assert loop.is_sound
-    assert (loop.optimizer.state[weight]["anchor"] == (7 if is_lazy else anchor)).all()
-    assert torch.load(io.BytesIO(checkpoint.getvalue()))["state"][0].keys() == {"momentum", "anchor"}
+def test_optimizer_that_cannot_make_its_state_again_is_told_to_restart(tmp_path):
+    loop = Unlucky(bad=[7], optimizer=Eager)
+    for each, state in loop.optimizer.state.items():
+        state["anchor"] = each.detach().clone() + 1
+    [home] = homes_for(loop.model, tmp_path, rounds=4, **EXACT)
+    with pytest.raises(KeyError):
+        loop.run(home)
+    assert any("start the script again" in text for text in warnings_of(home))
 
 
 class Peak(nn.Module):
@@ -258,6 +236,18 @@ def test_mask_stays_if_the_scaler_backs_off_soon_after_it_was_set(tmp_path):
     loop.model[0].weight.register_hook(overflow)
     assert run_scaled(loop, homes_for(loop.model, tmp_path, rounds=7, **EXACT)[0]).get_scale() == 32
     assert loop.model.mask.tolist() == [0, -math.inf]
+
+
+def test_buffer_at_minus_infinity_heals_if_the_scaler_skips_all_steps(tmp_path):
+    loop, calls = Unlucky(Centred), iter(range(100))
+
+    def spoil(layer, _):
+        if next(calls) == 9:
+            layer.mean[0] = -math.inf
+
+    loop.model[1].register_forward_pre_hook(spoil)
+    run_scaled(loop, homes_for(loop.model, tmp_path, rounds=8, **EXACT)[0])
+    assert loop.model[1].mean.isfinite().all()
 
 
 def test_scaler_that_skips_all_later_steps_fails_the_run(tmp_path):

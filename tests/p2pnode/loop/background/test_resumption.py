@@ -79,20 +79,25 @@ def test_site_keeps_its_place_if_its_plan_grows_with_the_rounds(tmp_path, steps)
     assert steps_of_round_30(60) == steps_of_round_30(90) == steps // 2
 
 
-def test_loop_that_is_under_way_neither_goes_back_nor_ahead_when_the_length_changes(tmp_path):
+def test_loop_that_is_under_way_never_goes_back_when_the_length_changes(tmp_path):
     [home] = homes_for(a_model(), tmp_path, rounds=40, training={"loop_rounds": 40}, local_steps=4)
     genesis, config = Genesis.load(home.genesis), NodeConfig.load(home.config)
     for draw in map(random.Random, range(200)):
         steps, first = draw.choice([160, draw.randint(1, 500)]), draw.randint(1, 39)
         rounds = draw.randint(first + 1, 120)
-        taken = steps_before(genesis, config, steps)(first)
+        former = steps_before(genesis, config, steps)
         following = SimpleNamespace(
             training=genesis.training.model_copy(update={"steps": rounds}),
             resolved_recipe=genesis.resolved_recipe,
             first_step=first,
         )
-        later = [*map(steps_before(following, config, steps, taken), range(first, rounds + 1))]
-        assert (later[0], later[-1]) == (taken, steps)
+        later = [*map(steps_before(following, config, steps, former), range(first, rounds + 1))]
+        assert later[0] >= former(first)
+        assert later[1] >= former(first + 1)
+        assert later[-1] == steps
+        following.training = genesis.training.model_copy(update={"steps": first})
+        assert steps_before(following, config, steps, former)(first) == former(first), "no round is left to catch up"
+        assert max(b - a for a, b in itertools.pairwise(later)) <= steps // min(rounds, 40) + 2
         assert later == sorted(later)
 
 
