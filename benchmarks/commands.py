@@ -7,6 +7,7 @@ MODULES = (
     "benchmarks.attacks.balance",
     "benchmarks.speed.busy",
     "benchmarks.overhead.byzfl_peer",
+    "benchmarks.headline.byzfl_attacks",
     "benchmarks.speed.changes",
     "benchmarks.attacks.circles",
     "benchmarks.speed.crypto",

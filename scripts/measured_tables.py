@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.attacks import worst_cases
+from benchmarks.headline import byzfl_attacks
 from benchmarks.headline import table as headline
 from benchmarks.headline.networks import ALONE, BYZFL, UNDEFENDED
 from benchmarks.quality.attacked import FORMER, MASKED, Grid
@@ -88,12 +89,16 @@ def _workloads(columns: Mapping[str, _Column]) -> str:
     return _markdown(["workload", *columns], rows)
 
 
+def _with_loss(percent: float, loss: float | None) -> str:
+    if loss is None or not math.isfinite(loss):
+        return "ruined"
+    return f"{percent:.0f} % ({loss:{'.2f' if loss < 10 else '.0f' if loss < 1e4 else '.0e'}})"
+
+
 def _long_runs(networks: Mapping[str, _Column]) -> str:
     def cell(workload: str, column: _Column) -> str:
         row = _row(worst_cases.LONG_RUNS, workload, column._replace(rounds=column.rounds or _LONG_ROUNDS))
-        if row.loss is None or not math.isfinite(row.loss):
-            return "ruined"
-        return f"{100 * row.score:.0f} % ({row.loss:{'.2f' if row.loss < 10 else '.0f' if row.loss < 1e4 else '.0e'}})"
+        return _with_loss(100 * row.score, row.loss)
 
     rows = ([name, *(cell(workload, column) for workload in LONG_WORKLOADS)] for name, column in networks.items())
     return _markdown(["accuracy (loss)", *(f"`{workload}`" for workload in LONG_WORKLOADS)], rows)
@@ -115,8 +120,18 @@ def _headline() -> str:
     return _markdown(head, map(cells, headline.rows(Results(headline.STORED, read_only=True))))
 
 
+def _attacks_of_byzfl() -> str:
+    def cells(row: byzfl_attacks.Row) -> list[str]:
+        name = "the attacker is absent" if row.attack == byzfl_attacks.ABSENT else f"`{row.attack}`"
+        return [name, _with_loss(row.aggregator, row.aggregator_loss), _with_loss(row.plain_mean, row.plain_mean_loss)]
+
+    rows = byzfl_attacks.rows(Results(byzfl_attacks.STORED, read_only=True))
+    return _markdown(["accuracy (loss)", "`Aggregator`", "plain mean"], map(cells, rows))
+
+
 TABLES: dict[str, Callable[[], str]] = {
     "headline": _headline,
+    "attacks of ByzFL": _attacks_of_byzfl,
     "long runs": partial(
         _long_runs,
         {
@@ -169,10 +184,6 @@ TABLES: dict[str, Callable[[], str]] = {
             "the honest five pooled": _Column("pooled", f=2),
         },
     ),
-    "rules under climb": partial(
-        _workloads,
-        {"`remembering-huber-mean`": _Column("former climb"), "`sized-huber-mean`": _Column("default climb")},
-    ),
 }
 
 
@@ -181,7 +192,4 @@ def with_tables(page: Path) -> str:
     return _PLACE.sub(lambda place: place[1] + TABLES[place[2]](), page.read_text(encoding="utf-8"))
 
 
-PAGES = {
-    page: partial(with_tables, page)
-    for page in (ROOT / "README.md", ROOT / "docs" / "benchmarks.md", ROOT / "docs" / "specification" / "updates.md")
-}
+PAGES = {page: partial(with_tables, page) for page in (ROOT / "README.md", ROOT / "docs" / "benchmarks.md")}

@@ -1,0 +1,30 @@
+"""The README's task as a workload, whose sites train as one batch in a single process."""
+
+from functools import cache, partial
+from pathlib import Path
+from typing import cast
+
+import torch
+
+from benchmarks.quality.data import Samples
+from benchmarks.quality.workloads import SGD, Workload, constant
+from p2pnode.testbed.simulation.trial import Trial
+from p2pnode.training.tasks.user_task import load_task
+
+
+def workload_of(trial: Trial, gradients: int) -> Workload:
+    """Returns a trial's model, split, batch size and learning rate. Only the order of the batches is another one."""
+    task, settings, seed = load_task(trial.task, trial.data_dir), trial.training(), trial.seed
+    assert settings.momentum == SGD.keywords["momentum"], "a batch of sites has no other momentum"
+    parts = [task.part(member, trial.nodes, seed, trial.alpha) for member in range(trial.nodes)]
+    train, test = _samples(trial.task, trial.data_dir)
+    model = partial(task.model, seed)
+    return Workload(
+        model, train, test, parts, SGD, settings.lr, constant, gradients, settings.local_batch, batched=True
+    )
+
+
+@cache
+def _samples(name: str, data_dir: Path | None) -> list[Samples]:
+    task = load_task(name, data_dir)
+    return [cast(Samples, samples.take(torch.arange(len(samples)))) for samples in (task.train, task.test)]
