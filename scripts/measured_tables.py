@@ -27,9 +27,6 @@ _ACCURACIES, _LOSSES = ("mlp", "text", "lora", "sgd", "cnn"), ("table", "vae", "
 
 _LONG_ROUNDS = 600
 
-_RUINED = 10
-"""A loss of so many times that of one site alone is shown as ruined."""
-
 _PLACE = re.compile(r"(<!-- measured: ([\w ]+) -->\n\n)(?:\|.*\n)+")
 
 
@@ -65,20 +62,14 @@ def _row(file: Path, workload: str, column: _Column) -> worst_cases.Row:
         wanted = workload, column.recipe, column.f, column.rounds or grid.rounds, LOCAL_STEPS
         if (grid.workload, grid.recipe, grid.f, grid.rounds, grid.local_steps) == wanted:
             worst = {row.run.split()[0]: row for row in worst_cases.rows_of(known, grid, grids[grid])}
-            if worst and (row := worst.get(column.run) or worst_cases.row_of(known, grid, column.run)):
+            if row := worst.get(column.run) or worst_cases.row_of(known, grid, column.run):
                 return row
     raise LookupError(f"{file} lacks {column} of {workload} with its rule and revision. Measure it again.")
 
 
 def _cell(workload: str, column: _Column) -> str:
-    """The searches of the short workloads have attacked the former networks."""
-    columns = column, _Column("alone")
-    score, alone = (_row(_SHORT_RUNS, workload, one._replace(is_former=True)).score for one in columns)
-    if math.isnan(score):
-        return "ruined"
-    if workload in _ACCURACIES:
-        return f"{100 * score:.0f} %"
-    return "ruined" if score > _RUINED * alone else f"{score:#.3g}".rstrip(".")
+    score = _row(_SHORT_RUNS, workload, column).score
+    return f"{100 * score:.0f} %" if workload in _ACCURACIES else f"{score:#.3g}".rstrip(".")
 
 
 def _workloads(columns: Mapping[str, _Column]) -> str:
@@ -106,17 +97,23 @@ def _long_runs(networks: Mapping[str, _Column]) -> str:
 
 def _network(name: str) -> str:
     if name.startswith(BYZFL):
-        return "ByzFL's most robust rule, with a trusted server"
+        return "ByzFL's best rule, with a trusted server"
     return {UNDEFENDED: "plain averaging, undefended", ALONE: "one site alone"}.get(name, f"`{name}`")
 
 
 def _headline() -> str:
     def cells(row: headline.Row) -> list[str]:
-        figures = row.all_honest, row.fifth_absent, row.fifth_attacks, row.worst_seed, row.on_real_nodes, row.longer_run
-        return [_network(row.network), *("–" if one is None else f"{one:.0f} %" for one in figures)]
+        return [
+            _network(row.network),
+            _with_loss(row.all_honest, row.all_honest_loss),
+            _with_loss(row.fifth_absent, row.fifth_absent_loss),
+            _with_loss(row.false_labels, row.false_labels_loss),
+            _with_loss(row.fifth_attacks, row.fifth_attacks_loss),
+            "–" if row.on_real_nodes is None else _with_loss(row.on_real_nodes, row.on_real_nodes_loss),
+        ]
 
-    attacked = "one attacks", "attacked: worst seed", "attacked: real nodes", "attacked: 2,000 steps"
-    head = "test accuracy", "all honest", "one is absent", *attacked
+    attacked = "one has false labels", "worst attack", "the same on real nodes"
+    head = "accuracy (loss)", "all honest", "one is absent", *attacked
     return _markdown(head, map(cells, headline.rows(Results(headline.STORED, read_only=True))))
 
 
@@ -141,7 +138,6 @@ TABLES: dict[str, Callable[[], str]] = {
             "the same after 5,000 rounds": _Column("default", rounds=5000),
             "with the former rule `sized-huber-mean`": _Column("default", is_former=True),
             "with secure aggregation": _Column("default", MASKED),
-            "the same without the cap on growth": _Column("default", MASKED, is_former=True),
             "`trimmed`": _Column("default", "trimmed"),
             "with the former rule `rotated-trimmed-mean`": _Column("default", "trimmed", is_former=True),
             "undefended": _Column("undefended", is_former=True),
@@ -153,7 +149,6 @@ TABLES: dict[str, Callable[[], str]] = {
             "one site alone": _Column("alone", f=2),
             "`consensus`, attackers absent": _Column("absent", f=2),
             "`consensus`": _Column("default", f=2),
-            "with the former rule `sized-huber-mean`": _Column("default", f=2, is_former=True),
             "undefended": _Column("undefended", f=2),
         },
     ),
@@ -164,24 +159,6 @@ TABLES: dict[str, Callable[[], str]] = {
             "`consensus`": _Column("default calm"),
             "`trimmed`": _Column("default calm", "trimmed"),
             "plain averaging": _Column("dsgd calm", "trimmed"),
-        },
-    ),
-    "one attacker": partial(
-        _workloads,
-        {
-            "one site alone": _Column("alone"),
-            "`consensus`": _Column("default"),
-            "with secure aggregation": _Column("default", MASKED),
-            "`trimmed`": _Column("default", "trimmed"),
-            "undefended": _Column("undefended"),
-        },
-    ),
-    "two attackers": partial(
-        _workloads,
-        {
-            "one site alone": _Column("alone", f=2),
-            "`consensus`": _Column("default", f=2),
-            "the honest five pooled": _Column("pooled", f=2),
         },
     ),
 }

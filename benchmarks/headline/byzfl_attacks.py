@@ -6,7 +6,7 @@ Four honest sites train the README's task. The rule gets their updates through i
 import copy
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -19,7 +19,7 @@ from torch import Tensor, nn
 import p2pnode
 from benchmarks.app import AsJson, app, report, tracked
 from benchmarks.headline.networks import SEEDS, Setting
-from benchmarks.headline.workload import workload_of
+from benchmarks.headline.workload import with_flipped_labels
 from benchmarks.quality import training
 from benchmarks.quality.members import USUAL, Members
 from benchmarks.quality.network import LOCAL_STEPS
@@ -27,7 +27,6 @@ from benchmarks.quality.results import MEASURED, Result, Results, Run
 from benchmarks.quality.workloads import Workload
 from benchmarks.support import byzfl_library
 from p2pnode.errors import ConfigError, NonFinite
-from p2pnode.testbed.experiments.grid import NO_ATTACK
 from p2pnode.testbed.experiments.provenance import rule_and_revision
 
 STORED = MEASURED / "byzfl-attacks.jsonl"
@@ -84,11 +83,10 @@ def byzfl_attacks(
     else:
         byzfl_library.install()
         torch.set_num_threads(1)
-        known, setting = Results(results), Setting(data_dir)
+        known, setting = Results(results), Setting(data_dir, gradients=GRADIENTS)
         for rule, attack, seed in tracked([*product(RULES, (ABSENT, *ATTACKS), SEEDS)]):
             if known.get(run := run_of(rule, attack, seed)) is None:
-                work = workload_of(setting.trial("consensus", NO_ATTACK, seed), GRADIENTS)
-                known.add(run, train(work, rule, attack, seed))
+                known.add(run, train(setting.work("consensus", seed), rule, attack, seed))
     report(rows(known), as_json, f"Test accuracy in % after {GRADIENTS // LOCAL_STEPS} rounds")
 
 
@@ -115,7 +113,7 @@ def train(work: Workload, rule_name: str, attack: str, seed: int) -> Result:
     rounds, byzfl = work.steps // LOCAL_STEPS, byzfl_library.imported()
     honest = _sites(work, seed)
     # In ByzFL, this attacker sends the mean of what the honest sites would send with flipped labels.
-    seen = _sites(_flipped(work), seed) if attack == LABEL_FLIPPING else honest
+    seen = _sites(with_flipped_labels(work), seed) if attack == LABEL_FLIPPING else honest
     rule: Rule = p2pnode.Aggregator(F, rounds, local_steps=LOCAL_STEPS) if rule_name == OURS else _plain_mean
     model = nn.utils.parameters_to_vector(honest.exchanged).detach().clone()
     try:
@@ -136,11 +134,6 @@ def _sites(work: Workload, seed: int) -> Members:
     model = training.initial_model(work, seed)
     sites = {training.Site(work, model, [part], seed): USUAL for part in range(len(work.parts) - F)}
     return Members(sites, None, LOCAL_STEPS, always_attacks=False, reads_sizes=False)
-
-
-def _flipped(work: Workload) -> Workload:
-    inputs, labels = work.train
-    return replace(work, train=(inputs, labels.max() - labels))
 
 
 def _updates(sites: Members, step: int, model: Tensor) -> list[Tensor]:

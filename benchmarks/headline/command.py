@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Annotated
 
+import torch
 import typer
 from rich.console import Console
 
@@ -14,6 +15,9 @@ from benchmarks.headline.table import STORED, rows
 from benchmarks.quality.results import Results
 from benchmarks.support import byzfl_library
 from p2pnode.errors import ConfigError
+
+CELLS = "all_honest", "fifth_absent", "false_labels", "fifth_attacks", "on_real_nodes"
+"""These fields of a row are the README's columns. Each has a further field for its loss."""
 
 
 @app.command()
@@ -36,11 +40,12 @@ def headline(
     known = Results(source, read_only=data_dir is None)
     if data_dir is not None:
         byzfl_library.install()
+        torch.set_num_threads(1)
         Measurement(Setting(data_dir), known, lambda run: console.out(f"training {run}")).complete()
-    figures = "network all_honest fifth_absent fifth_attacks worst_seed on_real_nodes longer_run"
+    accuracies, losses = (" ".join(["network", *(cell + kind for cell in CELLS)]) for kind in ("", "_loss"))
     seeds = ", ".join(map(str, SEEDS))
-    title = f"Test accuracy in %, seeds {seeds}. 'reached' is the % of aggregations that had the attacker's vector"
-    report(rows(known), as_json, title, figures, "network reached attack longer_attack")
+    title = f"Test accuracy in % and loss, seeds {seeds}. 'reached': the % of real aggregations with the attack"
+    report(rows(known), as_json, title, accuracies, losses, "network worst_seed reached attack")
     picture = out / ("stored.png" if data_dir is None else "headline.png")
     draw(known, picture)
     console.out(f"The runs are from {source}, and their picture is {picture}.")

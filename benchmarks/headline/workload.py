@@ -1,5 +1,6 @@
 """The README's task as a workload, whose sites train as one batch in a single process."""
 
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import cast
@@ -19,9 +20,20 @@ def workload_of(trial: Trial, gradients: int) -> Workload:
     parts = [task.part(member, trial.nodes, seed, trial.alpha) for member in range(trial.nodes)]
     train, test = _samples(trial.task, trial.data_dir)
     model = partial(task.model, seed)
+    schedule = partial(_cooled, settings.lr_cooldown) if settings.lr_cooldown else constant
     return Workload(
-        model, train, test, parts, SGD, settings.lr, constant, gradients, settings.local_batch, batched=True
+        model, train, test, parts, SGD, settings.lr, schedule, gradients, settings.local_batch, batched=True
     )
+
+
+def with_flipped_labels(work: Workload) -> Workload:
+    """Returns the workload with the first class for the last, and so on. The test labels stay."""
+    inputs, labels = work.train
+    return replace(work, train=(inputs, labels.max() - labels))
+
+
+def _cooled(cooldown: float, done: float) -> float:
+    return min(1.0, (1 - done) / cooldown)
 
 
 @cache

@@ -1,11 +1,11 @@
 """Trains a workload under attack in `p2pnode.testbed.harness`."""
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import TypedDict, Unpack
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeAlias, TypedDict, Unpack
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from benchmarks.quality import training
 from benchmarks.quality.attackers import attackers_site
@@ -26,6 +26,9 @@ from p2pnode.testbed.harness.consensus import Consensus
 from p2pnode.testbed.harness.lockstep import Colluders, run_in_lockstep
 from p2pnode.testbed.harness.masked import MaskedConsensus
 from p2pnode.training.parameters.normalisation import load_statistics, norm_layers, running_statistics
+
+Watch: TypeAlias = Callable[[int, Tensor], None]
+"""It gets the optimizer steps that each site has taken, and the exchanged weights, after each round."""
 
 
 class Settings(TypedDict, total=False):
@@ -94,6 +97,7 @@ def attacked_model(
     *,
     weighs: bool,
     own: Mapping[int, Habits],
+    watch: Watch | None = None,
     **settings: Unpack[Settings],
 ) -> nn.Module:
     """Returns the model of a network whose last f sites run these attacks. Without attacks, all sites are honest.
@@ -105,19 +109,10 @@ def attacked_model(
     """
     recipe = resolved_recipe(work, f, weighs=weighs, **settings)
     committee, rounds = _committee(work, f, recipe.name), work.steps // recipe.local_steps
-    model, attackers = training.initial_model(work, seed), f if attacks else 0
-    habits = [own.get(part, USUAL) for part in range(committee.n - attackers)]
-    honest = {training.Site(one.script(work), model, [part], seed): one for part, one in enumerate(habits)}
-    colluders = Colluders(attacks, attackers, committee, recipe.exchanges[0].rule, rounds, seed)
-    attacking = attackers_site(work, model, attacks, f, seed)
-    if attackers and recipe.collusion:
-        attacking = attacking or training.Site(work, model, [committee.n - 1], seed)
-    members = Members(
-        honest,
-        attacking,
-        recipe.local_steps,
-        always_attacks=bool(recipe.collusion) or all(map(colluders.training, range(len(attacks)))),
-        reads_sizes=weighs and recipe.consensus is not None,
+    colluders = Colluders(attacks, f if attacks else 0, committee, recipe.exchanges[0].rule, rounds, seed)
+    masks, reads_sizes = bool(recipe.collusion), weighs and recipe.consensus is not None
+    members = members_of(
+        work, seed, f, attacks, colluders, own, recipe.local_steps, masks=masks, reads_sizes=reads_sizes
     )
     network: Averaging | Consensus | MaskedConsensus
     if recipe.consensus is None:
@@ -128,11 +123,35 @@ def attacked_model(
         agreed = Training(steps=rounds, local_batch=1, momentum=0.9, lr=1.0, average_samples=1)
         kind = MaskedConsensus if recipe.collusion else Consensus
         network = kind(members, recipe, agreed, committee, lie_among(attacks) if weighs else None)
-    for _ in run_in_lockstep(network, colluders, rounds):
-        pass
+    for done in run_in_lockstep(network, colluders, rounds):
+        if watch:
+            watch(done * recipe.local_steps, network.vector)
     nn.utils.vector_to_parameters(network.vector, members.exchanged)
-    _pool_statistics([site.model for site in honest], committee.f)
+    _pool_statistics([site.model for site in members.sites], committee.f)
     return members.module
+
+
+def members_of(
+    work: Workload,
+    seed: int,
+    f: int,
+    attacks: Sequence[str],
+    colluders: Colluders,
+    own: Mapping[int, Habits],
+    local_steps: int,
+    *,
+    masks: bool = False,
+    reads_sizes: bool = False,
+) -> Members:
+    """Returns the sites of an `attacked_model`. Under `masks`, the attackers always train an update of their own."""
+    model, sites = training.initial_model(work, seed), len(work.parts)
+    habits = [own.get(part, USUAL) for part in range(sites - (f if attacks else 0))]
+    honest = {training.Site(one.script(work), model, [part], seed): one for part, one in enumerate(habits)}
+    attacking = attackers_site(work, model, attacks, f, seed)
+    if attacks and f and masks:
+        attacking = attacking or training.Site(work, model, [sites - 1], seed)
+    always_attacks = masks or all(map(colluders.training, range(len(attacks))))
+    return Members(honest, attacking, local_steps, always_attacks=always_attacks, reads_sizes=reads_sizes)
 
 
 def _pool_statistics(models: Sequence[nn.Module], f: int) -> None:

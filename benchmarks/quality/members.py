@@ -55,15 +55,16 @@ class Members:
         always_attacks: bool,
         reads_sizes: bool,
     ) -> None:
-        self._sites, self._habits, self._attacking = list(honest), honest, attacking
+        self.sites, self._habits, self._attacking = list(honest), honest, attacking
         self._local_steps, self._reads_sizes = local_steps, reads_sizes
         self.honest: Sequence[PeerId] = [PeerId(index) for index in range(len(honest))]
-        self.module = self._sites[0].model
-        self.exchanged: Sequence[nn.Parameter] = self._sites[0].weights
+        self.module = self.sites[0].model
+        self.exchanged: Sequence[nn.Parameter] = self.sites[0].weights
         steady = [site for site, habits in honest.items() if (habits.pace, habits.misses) == (1, USUAL.misses)]
         steady += [attacking] if attacking and always_attacks else []
         self._batch: Batch | None = None
-        if fitting := [site for site in steady if fits_batch(site, self._sites[-1].work)]:
+        usual = self.sites[len(honest) // 2].work  # An unusual site is the first or the last.
+        if fitting := [site for site in steady if fits_batch(site, usual)]:
             with suppress(RuntimeError):
                 self._batch = Batch(fitting)
         self._batched = fitting if self._batch else []
@@ -90,7 +91,7 @@ class Members:
         return updates
 
     def _site(self, member: PeerId) -> Site:
-        site = self._sites[member] if member in self.honest else self._attacking
+        site = self.sites[member] if member in self.honest else self._attacking
         assert site is not None, "of the attacks that need a vector of their own, only ascent and aimed run here"
         return site
 

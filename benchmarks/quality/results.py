@@ -19,7 +19,7 @@ MEASURED = ROOT / "benchmarks" / "measured"
 """The tables of the README and the manual are made from the runs in this folder."""
 
 FORMER_RULES = {"consensus": SIZED_RULE, "trimmed": ROTATED}
-"""These rules lack the account of work. The stored searches of the headline and the short workloads attacked them."""
+"""These rules lack the account of work. The stored searches of the short workloads attacked them."""
 
 
 class Run(NamedTuple):

@@ -73,7 +73,7 @@ def test_long_workload(recipe, rounds, attack, seed, loss_tolerance):
 @pytest.mark.skipif(not FASHION.is_dir(), reason=f"the published MNIST files are not at {FASHION}")
 @pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
 def test_headline(recipe):
-    setting, run = Setting(FASHION), (recipe, "sign-flip", 1000)
+    setting, run = Setting(FASHION), (recipe, "huge", 1000)
     stored = Results(STORED, read_only=True).get(setting.run(*run))
     assert setting.train(*run).score == pytest.approx(stored.score, abs=0.01)
 
