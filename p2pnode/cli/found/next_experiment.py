@@ -70,12 +70,9 @@ def propose(
     """Propose the next experiment, as any member can, and wait until every other site has approved it.
 
     Options that you leave out stay as they are in the present experiment; --no-OPTION drops one, such as
-    --no-secure-aggregation or --no-clip. So does the home's script. If you name a script, or another task, model,
-    recipe or --privacy, the steps, batch and rates take their defaults again. With masks, each run gets a new seed.
-    Each home keeps its earlier runs.
-
-    --add prints an invitation for `p2pnode join`, also for a member that has lost its home. --leave-one-out alone
-    adds its runs to a finished one.
+    --no-clip. The home's script stays too. If you name a script, or another task, model, recipe or --privacy, the
+    steps, batch and rates take their defaults again. With masks, each run gets a new seed. Each home keeps its earlier
+    runs. --add prints an invitation for `p2pnode join`. --leave-one-out alone adds its runs to a finished one.
 
     Examples:
 

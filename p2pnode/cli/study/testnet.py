@@ -71,7 +71,7 @@ class TestnetNodes:
     nodes: Annotated[int | None, typer.Option(min=1, help="Number of nodes; default: 7.")] = None
     byzantine: Annotated[
         int | None,
-        typer.Option(min=0, help="Byzantine nodes among them; default: 1. With --table: further nodes; default: 0."),
+        typer.Option(min=0, help="Byzantine nodes among them; default: 1. With --table: extra; default: 0."),
     ] = None
     f: Annotated[
         int | None,
@@ -179,11 +179,7 @@ def run_testnet(
 
       p2pnode testnet --nodes 5 --attack backdoor --leave-one-out
 
-      p2pnode testnet --page
-
       p2pnode testnet --task mnist --data-dir data/mnist --recipe monna --alpha 1
-
-      p2pnode testnet --task examples/own_cnn.py:task --nodes 5
 
       p2pnode testnet --nodes 4 -- python examples/own_loop.py
 

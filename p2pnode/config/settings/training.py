@@ -116,8 +116,7 @@ class TrainingFields(Growing):
     alpha: Annotated[
         Annotated[float, Field(gt=0, le=1e6)] | None,
         Setting(
-            "Dirichlet concentration of each node's labels: the smaller, the fewer labels a node has. Default: i.i.d. "
-            "data.",
+            "Dirichlet split: the smaller, the fewer labels a node has. Default: i.i.d.",
             Panel.USUAL,
             example=5.0,
             needs=(
