@@ -27,8 +27,8 @@ WEAKNESSES = {
     ("consensus", "ipm=2"): 0.6,
     ("consensus", FALSE_LABELS): 0.55,
     ("trimmed", "rotated=alie"): 0.5,
-    ("trimmed", "ipm=2"): 0.4,
-    ("real trimmed", "ipm=2"): 0.45,
+    ("trimmed", "ipm=4"): 0.4,
+    ("real trimmed", "ipm=4"): 0.45,
     ("Krum", "ipm=4"): 0.1,
     ("Median", "ipm=4"): 0.72,
 }
@@ -64,7 +64,7 @@ def measure(monkeypatch, tmp_path):
 def test_network_meets_the_worst_attack_on_another_and_real_nodes_repeat_it(measure):
     table, trained = measure()
     row = table["trimmed"]
-    assert row.attack == "ipm=2"
+    assert row.attack == "ipm=4"
     assert (row.fifth_attacks, row.fifth_attacks_loss, row.on_real_nodes) == pytest.approx((40, 0.6, 45))
     assert ("consensus", "rotated=alie") not in {(run.workload, run.column) for run in trained}
 
