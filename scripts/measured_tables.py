@@ -97,7 +97,7 @@ def _long_runs(networks: Mapping[str, _Column]) -> str:
 
 def _network(name: str) -> str:
     if name.startswith(BYZFL):
-        return "ByzFL's best rule, with a trusted server"
+        return "ByzFL's most robust rule, with a trusted server"
     return {UNDEFENDED: "plain averaging, undefended", ALONE: "one site alone"}.get(name, f"`{name}`")
 
 

@@ -47,5 +47,5 @@ def _curves(known: Results, network: str, attack: str) -> NDArray[np.float64]:
 
 def _label(network: str) -> str:
     if network.startswith(BYZFL):
-        return "ByzFL's best rule"
+        return "ByzFL's most robust rule"
     return "plain averaging" if network == UNDEFENDED else network
