@@ -59,6 +59,8 @@ def main() -> None:
 
     scripts/bench headline                     the README's table: both recipes and ByzFL under their worst attacks
 
+    scripts/bench cifar                        five real nodes on CIFAR-10, with and without the worst steady attack
+
     scripts/bench byzfl-attacks                the attacks of ByzFL, by its own code, against the rule of consensus
 
     scripts/bench papers --data-dir data       one small experiment for each paper, and whether it shows the claim

@@ -9,6 +9,7 @@ MODULES = (
     "benchmarks.overhead.byzfl_peer",
     "benchmarks.headline.byzfl_attacks",
     "benchmarks.speed.changes",
+    "benchmarks.headline.cifar",
     "benchmarks.attacks.circles",
     "benchmarks.speed.crypto",
     "benchmarks.attacks.delays",

@@ -56,11 +56,12 @@ def complete_testnet(out: Path, sites: int, rounds: int, options: str, script: l
         summary = testnet(out, f"{common} {options}", script)
     homes = [Home(out / node["name"]) for node in summary["honest"]]
     for node, home in zip(summary["honest"], homes, strict=True):
-        _require_complete(node, home, sites * rounds)
+        require_complete(node, home, sites * rounds)
     return homes
 
 
-def _require_complete(node: Mapping[str, Any], home: Home, updates: int) -> None:
+def require_complete(node: Mapping[str, Any], home: Home, updates: int) -> None:
+    """Raises `BenchFailed` unless this node of a testnet's summary has ended well, and has counted so many updates."""
     if node["exit"] or not node["certified"]:
         said = home.output.read_text(encoding="utf-8", errors="replace").splitlines()[-15:]
         raise BenchFailed("\n".join([f"{node['name']} ended with code {node['exit']}:", *said]))

@@ -1,0 +1,138 @@
+"""Five real nodes train a residual network on unlike parts of CIFAR-10, with and without the worst steady attack."""
+
+import json
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated
+
+import torch
+import typer
+
+from benchmarks.app import AsJson, app, report, run_p2pnode, tracked
+from benchmarks.attacks.packed import unpacked
+from benchmarks.headline.networks import ABSENT, SEEDS, F, Setting
+from benchmarks.quality.network import LOCAL_STEPS, for_scripts, require_complete
+from benchmarks.quality.results import FORMER_RULES, MEASURED, Result, Results, Run
+from benchmarks.quality.workloads import SITES
+from p2pnode.config.site.home import Home
+from p2pnode.errors import ConfigError
+from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED, STEADY
+from p2pnode.testbed.experiments.grid import NO_ATTACK
+from p2pnode.testbed.experiments.provenance import rule_and_revision
+from p2pnode.testbed.simulation.outcome import share_reached
+
+STORED = MEASURED / "cifar.jsonl"
+
+RECIPE, ROUNDS, ALPHA, SEED = "consensus", 500, 0.5, SEEDS[0]
+
+SCORE_EVERY = 25
+"""A point of a curve has 500 test images, and its last one all 10,000."""
+
+SMALL, LARGE = "LeNet", "ResNet-32"
+"""The small model is that of the task `cifar10`. Its sites run in one process, on the search's seed."""
+
+TASK = f"{Path(__file__).with_name('resnet.py')}:task"
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """The final test accuracy is in percent. The attack `reached` this percentage of the rounds.
+
+    A run that has not been measured has no figures.
+    """
+
+    model: str
+    rule: str
+    attack: str
+    accuracy: float | None = None
+    loss: float | None = None
+    reached: float | None = None
+    minutes: float | None = None
+
+
+@app.command()
+def cifar(
+    data_dir: Annotated[Path | None, typer.Option(help="Folder with CIFAR-10, to train again.")] = None,
+    results: Annotated[
+        Path, typer.Option(help="With --data-dir, append each finished run to this file, and skip those that it has.")
+    ] = Path("cifar.jsonl"),
+    as_json: AsJson = False,
+) -> None:
+    """Five real nodes of consensus on CIFAR-10: all honest, and under the worst steady attack with two rules.
+
+    It prints our stored runs. With --data-dir, it trains again, which takes two cores almost two hours.
+    The small network of the task cifar10 chooses the attack, against today's rule.
+    """
+    known = Results(STORED, read_only=True) if data_dir is None else Results(results)
+    if data_dir is not None:
+        torch.set_num_threads(1)
+        with unpacked(data_dir) as folder:
+            small = _small(folder)
+            for attack in tracked((ABSENT, *STEADY)):
+                if known.get(run := small.run(RECIPE, attack, SEARCH_SEED)) is None:
+                    known.add(run, small.train(RECIPE, attack, SEARCH_SEED))
+            for run in tracked(runs(known)):
+                if known.get(run) is None:
+                    known.add(run, on_real_nodes(run, folder))
+    report(rows(known), as_json, f"CIFAR-10 after {ROUNDS} rounds")
+
+
+def _small(folder: Path | None) -> Setting:
+    return Setting(folder, "cifar10", ROUNDS * LOCAL_STEPS, ALPHA)
+
+
+def runs(known: Results) -> list[Run]:
+    """Returns the three runs of real nodes. Their attack is the worst of those that `known` has for the small model."""
+    attack = min(STEADY, key=lambda one: _result_of(known, _small(None).run(RECIPE, one, SEARCH_SEED)).score)
+    return [
+        Run(LARGE, SEED, column, *rule_and_revision(RECIPE, rule), ROUNDS * LOCAL_STEPS, LOCAL_STEPS)
+        for column, rule in ((NO_ATTACK, None), (attack, None), (attack, FORMER_RULES[RECIPE]))
+    ]
+
+
+def _result_of(known: Results, run: Run) -> Result:
+    if (result := known.get(run)) is None:
+        raise ConfigError(f"the results lack the run {run} with the rule {run.rule}", remedy="give --data-dir")
+    return result
+
+
+def rows(known: Results) -> Iterator[Row]:
+    small = [_small(None).run(RECIPE, attack, SEARCH_SEED) for attack in (ABSENT, *STEADY)]
+    for model, run in (*product([SMALL], small), *product([LARGE], runs(known))):
+        if (one := known.get(run)) is None:
+            yield Row(model, str(run.rule), run.column)
+            continue
+        reached = None if one.reached is None else 100 * one.reached
+        minutes = None if one.seconds is None else one.seconds / 60
+        yield Row(model, str(run.rule), run.column, 100 * one.score, one.loss, reached, minutes)
+
+
+def on_real_nodes(run: Run, data_dir: Path, task: str = TASK) -> Result:
+    """Returns the last model's score, and the first node's curve. No rollback hides what the rule has let through.
+
+    Raises:
+        BenchFailed: A node has failed, or a round lacks an update.
+    """
+    attack = "--byzantine 0" if run.column == NO_ATTACK else f"--attack {run.column}"
+    rounds = (run.steps or 0) // LOCAL_STEPS
+    options = f"--recipe {RECIPE} --rule {run.rule} --nodes {SITES} --f {F} {attack} --alpha {ALPHA} --seed {run.seed}"
+    options += f" --steps {rounds} --patience 60 --score-every {SCORE_EVERY} --evaluations 1 --no-rollback --json"
+    began = time.monotonic()
+    with TemporaryDirectory(prefix="p2pnode-") as out, for_scripts():
+        words = "testnet", "--task", task, "--data-dir", data_dir, "--out", out, *options.split()
+        summary = json.loads(run_p2pnode(*words))
+        first = summary["honest"][0]
+        require_complete(first, home := Home(Path(out, first["name"])), SITES * rounds)
+        scores = json.loads(home.result.read_bytes())["scores"]["rounds"]
+    curve = [(one["round"] * LOCAL_STEPS, one["own"]["metrics"]["accuracy"]) for one in scores if one["own"]]
+    return Result(
+        first["accuracy"],
+        seconds=round(time.monotonic() - began),
+        reached=share_reached((one["aggregated"], one["exchanges"]) for one in summary["attackers"]),
+        curve=[*curve, (rounds * LOCAL_STEPS, first["accuracy"])],
+        loss=first["loss"],
+    )

@@ -1,0 +1,57 @@
+"""The runs on CIFAR-10 have the worst steady attack, and real nodes repeat it with both rules."""
+
+import json
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from benchmarks.app import app
+from benchmarks.headline import cifar, resnet
+from benchmarks.headline.networks import ABSENT, ROOT, Setting
+from benchmarks.quality.results import Result, Results, Run
+from p2pnode.errors import ConfigError
+
+pytestmark = pytest.mark.long
+
+
+def test_real_nodes_get_the_worst_steady_attack_and_no_run_is_repeated(monkeypatch, tmp_path):
+    trained, scores = [], {ABSENT: 0.1, "drift": 0.2}
+    monkeypatch.setattr(Setting, "train", lambda _, _network, attack, _seed: Result(scores.get(attack, 0.5)))
+    monkeypatch.setattr(cifar, "on_real_nodes", lambda run, _: trained.append((run.column, run.rule)) or Result(0.7))
+    command = f"cifar --data-dir {tmp_path} --results {tmp_path}/runs.jsonl --json"
+    first, second = (CliRunner().invoke(app, command, catch_exceptions=False).stdout for _ in range(2))
+    assert trained == [("none", "judged-huber-mean"), ("drift", "judged-huber-mean"), ("drift", "sized-huber-mean")]
+    assert first == second
+    assert [json.loads(line)["accuracy"] for line in first.splitlines()[-3:]] == pytest.approx([70] * 3)
+
+
+def test_missing_run_is_named():
+    with pytest.raises(ConfigError, match="lack the run"):
+        list(cifar.rows(Results(None)))
+
+
+def test_command_without_data_prints_the_figures_of_the_manual():
+    printed = CliRunner().invoke(app, "cifar --json", catch_exceptions=False).stdout
+    section = (ROOT / "docs/benchmarks.md").read_text().split("## Does it hold on harder data?")[1].split("\n## ")[0]
+    for row in map(json.loads, printed.splitlines()):
+        if row["model"] == cifar.SMALL and row["attack"] in ("sink", "huge", "climb"):
+            assert f"{row['accuracy']:.0f} % under `{row['attack']}`" in section
+        elif row["model"] == cifar.LARGE and row["accuracy"] is not None:
+            assert f"{row['accuracy']:.1f} %" in section
+
+
+def test_network_has_the_depth_of_its_name():
+    model = resnet.resnet()
+    layers = [one for one in model.modules() if getattr(one, "kernel_size", None) == (3, 3)] + [model[-1]]
+    assert f"ResNet-{len(layers)}" == cifar.LARGE
+    assert model(torch.zeros(2, 3, 32, 32)).shape == (2, 10)
+
+
+def test_real_nodes_give_a_curve_that_ends_with_the_last_model(monkeypatch, tmp_path):
+    monkeypatch.setattr(cifar, "SCORE_EVERY", 3)
+    run = Run("small", 1, "huge", "judged-huber-mean", steps=60)
+    result = cifar.on_real_nodes(run, tmp_path, f"{ROOT}/examples/own_cnn.py:task")
+    assert [steps for steps, _ in result.curve] == [0, 30, 60]
+    assert result.curve[-1][1] == result.score > result.curve[0][1]
+    assert result.reached > 0.5
