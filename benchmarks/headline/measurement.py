@@ -102,7 +102,6 @@ class Measurement:
         for attack in (FALSE_LABELS, FAR):
             self._score(UNDEFENDED, attack)
         self._score(ALONE, NO_ATTACK)
-        self._practice(ALONE, NO_ATTACK)
         for recipe in RECIPES:
             for attack in (NO_ATTACK, FALSE_LABELS):
                 self._score(REAL + recipe, attack, SEEDS[:1])

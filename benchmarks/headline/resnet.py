@@ -33,8 +33,8 @@ class Block(nn.Module):
         return functional.relu(self.second(functional.relu(self.first(x))) + self.shortcut(x))
 
 
-def resnet(blocks: int = BLOCKS) -> nn.Module:
-    widths = [WIDTHS[0], *(width for width in WIDTHS for _ in range(blocks))]
+def resnet() -> nn.Module:
+    widths = [WIDTHS[0], *(width for width in WIDTHS for _ in range(BLOCKS))]
     layers = _convolution(3, WIDTHS[0], 3, 1), nn.ReLU(), *map(Block, widths, widths[1:])
     head = nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(WIDTHS[-1], builtin_data.LABELS)
     return nn.Sequential(*layers, *head).to(memory_format=torch.channels_last)  # type: ignore[call-overload, no-any-return]
