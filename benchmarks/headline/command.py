@@ -45,7 +45,8 @@ def headline(
     accuracies, losses = (" ".join(["network", *(cell + kind for cell in CELLS)]) for kind in ("", "_loss"))
     seeds = ", ".join(map(str, SEEDS))
     title = f"Test accuracy in % and loss, seeds {seeds}. 'reached': the % of real aggregations with the attack"
-    report(rows(known), as_json, title, accuracies, losses, "network worst_seed reached attack")
+    details = "network real_all_honest real_false_labels worst_seed reached attack"
+    report(rows(known), as_json, title, accuracies, losses, details)
     picture = out / ("stored.png" if data_dir is None else "headline.png")
     draw(known, picture)
     console.out(f"The runs are from {source}, and their picture is {picture}.")

@@ -24,6 +24,8 @@ class Row:
             false labels, or runs the worst `attack`.
         worst_seed, on_real_nodes: These are under the same attack.
         reached: On real nodes, the attack took part in at least this percentage of a run's aggregations.
+        real_all_honest, real_false_labels: Real nodes repeat these two cells on the first seed alone.
+        longer_run, longer_attack: These are always None. Programs may read them, since `--json` has offered them.
     """
 
     network: str
@@ -40,6 +42,10 @@ class Row:
     on_real_nodes_loss: float | None = None
     reached: float | None = None
     attack: str | None = None
+    real_all_honest: float | None = None
+    real_false_labels: float | None = None
+    longer_run: None = None
+    longer_attack: None = None
 
 
 def rows(known: Results) -> Iterator[Row]:
@@ -61,7 +67,9 @@ def _row(known: Results, network: str) -> Row:
         return row
     percent, loss = percent_and_loss(real := results_of(known, REAL + network, attack))
     reached = 100 * min(one.reached or 0.0 for one in real)
-    return replace(row, on_real_nodes=percent, on_real_nodes_loss=loss, reached=reached)
+    row = replace(row, on_real_nodes=percent, on_real_nodes_loss=loss, reached=reached)
+    calm, flipped = (_percent(results_of(known, REAL + network, one, SEEDS[:1])) for one in (NO_ATTACK, FALSE_LABELS))
+    return replace(row, real_all_honest=calm, real_false_labels=flipped)
 
 
 def worst_attack(known: Results, network: str) -> str:
@@ -78,9 +86,9 @@ def best_of_byzfl(known: Results) -> str:
     return max(networks, key=lambda network: _percent(results_of(known, network, worst_attack(known, network))))
 
 
-def results_of(known: Results, network: str, attack: str) -> list[Result]:
-    """Returns the result of each of the table's seeds."""
-    if (found := known.of_all(_SETTING.run(network, attack, seed) for seed in SEEDS)) is None:
+def results_of(known: Results, network: str, attack: str, seeds: Sequence[int] = SEEDS) -> list[Result]:
+    """Returns the result of each seed."""
+    if (found := known.of_all(_SETTING.run(network, attack, seed) for seed in seeds)) is None:
         raise _incomplete(f"{network} with the attack {attack}")
     return found
 

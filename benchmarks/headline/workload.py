@@ -8,7 +8,8 @@ from typing import cast
 import torch
 
 from benchmarks.quality.data import Samples
-from benchmarks.quality.workloads import SGD, Workload, constant
+from benchmarks.quality.workloads import SGD, Workload
+from p2pnode.config.genesis import Training
 from p2pnode.testbed.simulation.trial import Trial
 from p2pnode.training.tasks.user_task import load_task
 
@@ -20,7 +21,7 @@ def workload_of(trial: Trial, gradients: int) -> Workload:
     parts = [task.part(member, trial.nodes, seed, trial.alpha) for member in range(trial.nodes)]
     train, test = _samples(trial.task, trial.data_dir)
     model = partial(task.model, seed)
-    schedule = partial(_cooled, settings.lr_cooldown) if settings.lr_cooldown else constant
+    schedule = partial(_share_of_rate, settings, gradients)
     return Workload(
         model, train, test, parts, SGD, settings.lr, schedule, gradients, settings.local_batch, batched=True
     )
@@ -32,8 +33,9 @@ def with_flipped_labels(work: Workload) -> Workload:
     return replace(work, train=(inputs, labels.max() - labels))
 
 
-def _cooled(cooldown: float, done: float) -> float:
-    return min(1.0, (1 - done) / cooldown)
+def _share_of_rate(settings: Training, gradients: int, done: float) -> float:
+    """Returns the factor of the node's own schedule. No network of the headline has a schedule by rounds."""
+    return settings.step_size_at(round(done * gradients), 1, gradients) / settings.step_size
 
 
 @cache

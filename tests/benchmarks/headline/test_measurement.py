@@ -4,6 +4,7 @@ import json
 import math
 import random
 import re
+from itertools import product
 
 import pytest
 from typer.testing import CliRunner
@@ -11,8 +12,18 @@ from typer.testing import CliRunner
 from benchmarks.app import app
 from benchmarks.headline import command, measurement
 from benchmarks.headline.measurement import BYZFL_RULES, OUR_RATE, RATES, Measurement, most_robust, tuned
-from benchmarks.headline.networks import BYZFL, FALSE_LABELS, ROOT, Setting, byzfl_network, rule_and_rate
-from benchmarks.headline.table import STORED, Row, rows
+from benchmarks.headline.networks import (
+    BYZFL,
+    FALSE_LABELS,
+    REAL,
+    RECIPES,
+    ROOT,
+    SEEDS,
+    Setting,
+    byzfl_network,
+    rule_and_rate,
+)
+from benchmarks.headline.table import STORED, Row, results_of, rows
 from benchmarks.quality.results import Result, Results
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
@@ -29,6 +40,7 @@ WEAKNESSES = {
     ("trimmed", "rotated=alie"): 0.5,
     ("trimmed", "ipm=4"): 0.4,
     ("real trimmed", "ipm=4"): 0.45,
+    ("real trimmed", FALSE_LABELS): 0.65,
     ("Krum", "ipm=4"): 0.1,
     ("Median", "ipm=4"): 0.72,
 }
@@ -66,6 +78,7 @@ def test_network_meets_the_worst_attack_on_another_and_real_nodes_repeat_it(meas
     row = table["trimmed"]
     assert row.attack == "ipm=4"
     assert (row.fifth_attacks, row.fifth_attacks_loss, row.on_real_nodes) == pytest.approx((40, 0.6, 45))
+    assert (row.real_all_honest, row.real_false_labels) == pytest.approx((70, 65))
     assert ("consensus", "rotated=alie") not in {(run.workload, run.column) for run in trained}
 
 
@@ -99,6 +112,13 @@ def test_command_prints_and_draws_the_runs_of_its_folder(measure, monkeypatch, t
     assert (tmp_path / "headline.png").read_bytes().startswith(b"\x89PNG")
 
 
+def test_real_nodes_repeat_the_cells_without_a_search_within_five_points():
+    known = Results(STORED, read_only=True)
+    for recipe, attack in product(RECIPES, ("none", FALSE_LABELS)):
+        (real,), (simulated,) = (results_of(known, network, attack, SEEDS[:1]) for network in (REAL + recipe, recipe))
+        assert real.score == pytest.approx(simulated.score, abs=0.05)
+
+
 def test_command_without_data_prints_the_figures_of_the_readme(tmp_path):
     modified = STORED.stat().st_mtime_ns
     done = CliRunner().invoke(app, f"headline --json --out {tmp_path}", catch_exceptions=False)
@@ -107,6 +127,7 @@ def test_command_without_data_prints_the_figures_of_the_readme(tmp_path):
     table = (ROOT / "README.md").read_text().split("<!-- measured: headline -->")[1].split("\n\n")[1]
     for row, line in zip(printed, table.splitlines()[2:], strict=True):
         assert row["on_real_nodes"] is None or row["reached"] > 95
+        assert {"longer_run", "longer_attack"} <= row.keys(), "an earlier release has offered these keys"
         cells = [(row[one], row[f"{one}_loss"]) for one in command.CELLS]
         figures = [(percent, loss) for percent, loss in cells if loss is not None and math.isfinite(loss)]
         for (percent, loss), shown in zip(figures, re.findall(r"(\d+) % \((.+?)\)", line), strict=True):
