@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.attacks import worst_cases
-from benchmarks.headline import byzfl_attacks
+from benchmarks.headline import byzfl_attacks, cifar
 from benchmarks.headline import table as headline
-from benchmarks.headline.networks import ALONE, BYZFL, UNDEFENDED
+from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, UNDEFENDED
 from benchmarks.quality.attacked import FORMER, MASKED, Grid
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.network import LOCAL_STEPS
@@ -126,8 +126,18 @@ def _attacks_of_byzfl() -> str:
     return _markdown(["accuracy (loss)", "`Aggregator`", "plain mean"], map(cells, rows))
 
 
+def _lenet() -> str:
+    rows = list(cifar.rows(Results(cifar.STORED, read_only=True)))
+    cells = {(row.model, row.attack): _with_loss(row.accuracy, row.loss) for row in rows}
+    attacks = [row.attack for row in rows if row.model == cifar.SLOWER]
+    rates = {"at the task's rate": cifar.SMALL, f"at the rate {cifar.LOWER_RATE}": cifar.SLOWER}
+    head = "accuracy (loss)", *("the attacker is absent" if one == ABSENT else f"`{one}`" for one in attacks)
+    return _markdown(head, ([rate, *(cells[model, one] for one in attacks)] for rate, model in rates.items()))
+
+
 TABLES: dict[str, Callable[[], str]] = {
     "headline": _headline,
+    "LeNet": _lenet,
     "attacks of ByzFL": _attacks_of_byzfl,
     "long runs": partial(
         _long_runs,
@@ -135,7 +145,7 @@ TABLES: dict[str, Callable[[], str]] = {
             "one site alone": _Column("alone"),
             "`consensus`, attacker absent": _Column("absent"),
             "`consensus`": _Column("default"),
-            "the same after 5,000 rounds": _Column("default", rounds=5000),
+            "`consensus`, after 5,000 rounds": _Column("default", rounds=5000),
             "with the former rule `sized-huber-mean`": _Column("default", is_former=True),
             "with secure aggregation": _Column("default", MASKED),
             "`trimmed`": _Column("default", "trimmed"),

@@ -2,9 +2,8 @@
 
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated
@@ -35,23 +34,25 @@ SCORE_EVERY = 25
 SMALL, LARGE = "LeNet", "ResNet-32"
 """The small model is that of the task `cifar10`. Its sites run in one process, on the search's seed."""
 
+LOWER_RATE, REPEATED = 0.01, 3
+"""The small model meets so many of its worst attacks again, at a third of the task's learning rate."""
+
+SLOWER = f"{SMALL} at {LOWER_RATE}"
+
 TASK = f"{Path(__file__).with_name('resnet.py')}:task"
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """The final test accuracy is in percent. The attack `reached` this percentage of the rounds.
-
-    A run that has not been measured has no figures.
-    """
+    """The final test accuracy is in percent. The attack `reached` this percentage of the rounds."""
 
     model: str
     rule: str
     attack: str
-    accuracy: float | None = None
-    loss: float | None = None
-    reached: float | None = None
-    minutes: float | None = None
+    accuracy: float
+    loss: float | None
+    reached: float | None
+    minutes: float | None
 
 
 @app.command()
@@ -71,23 +72,32 @@ def cifar(
     if data_dir is not None:
         torch.set_num_threads(1)
         with unpacked(data_dir) as folder:
-            small = _small(folder)
-            for attack in tracked((ABSENT, *STEADY)):
-                if known.get(run := small.run(RECIPE, attack, SEARCH_SEED)) is None:
-                    known.add(run, small.train(RECIPE, attack, SEARCH_SEED))
+            _train_small(known, _small(folder), STEADY)
+            _train_small(known, _small(folder, LOWER_RATE), _worst_attacks(known))
             for run in tracked(runs(known)):
                 if known.get(run) is None:
                     known.add(run, on_real_nodes(run, folder))
     report(rows(known), as_json, f"CIFAR-10 after {ROUNDS} rounds")
 
 
-def _small(folder: Path | None) -> Setting:
-    return Setting(folder, "cifar10", ROUNDS * LOCAL_STEPS, ALPHA)
+def _small(folder: Path | None = None, lr: float | None = None) -> Setting:
+    return Setting(folder, "cifar10", ROUNDS * LOCAL_STEPS, ALPHA, lr)
+
+
+def _train_small(known: Results, small: Setting, attacks: Sequence[str]) -> None:
+    for attack in tracked((ABSENT, *attacks)):
+        if known.get(run := small.run(RECIPE, attack, SEARCH_SEED)) is None:
+            known.add(run, small.train(RECIPE, attack, SEARCH_SEED))
+
+
+def _worst_attacks(known: Results) -> list[str]:
+    """Returns the steady attacks that have harmed the small model most, the worst one first."""
+    return sorted(STEADY, key=lambda one: _result_of(known, _small().run(RECIPE, one, SEARCH_SEED)).score)[:REPEATED]
 
 
 def runs(known: Results) -> list[Run]:
     """Returns the three runs of real nodes. Their attack is the worst of those that `known` has for the small model."""
-    attack = min(STEADY, key=lambda one: _result_of(known, _small(None).run(RECIPE, one, SEARCH_SEED)).score)
+    attack = _worst_attacks(known)[0]
     return [
         Run(LARGE, SEED, column, *rule_and_revision(RECIPE, rule), ROUNDS * LOCAL_STEPS, LOCAL_STEPS)
         for column, rule in ((NO_ATTACK, None), (attack, None), (attack, FORMER_RULES[RECIPE]))
@@ -101,10 +111,13 @@ def _result_of(known: Results, run: Run) -> Result:
 
 
 def rows(known: Results) -> Iterator[Row]:
-    small = [_small(None).run(RECIPE, attack, SEARCH_SEED) for attack in (ABSENT, *STEADY)]
-    for model, run in (*product([SMALL], small), *product([LARGE], runs(known))):
+    models = {
+        SMALL: [_small().run(RECIPE, attack, SEARCH_SEED) for attack in (ABSENT, *STEADY)],
+        SLOWER: [_small(lr=LOWER_RATE).run(RECIPE, attack, SEARCH_SEED) for attack in (ABSENT, *_worst_attacks(known))],
+        LARGE: runs(known),
+    }
+    for model, run in ((model, run) for model, its_runs in models.items() for run in its_runs):
         if (one := known.get(run)) is None:
-            yield Row(model, str(run.rule), run.column)
             continue
         reached = None if one.reached is None else 100 * one.reached
         minutes = None if one.seconds is None else one.seconds / 60

@@ -43,10 +43,16 @@ def headline(
         torch.set_num_threads(1)
         Measurement(Setting(data_dir), known, lambda run: console.out(f"training {run}")).complete()
     accuracies, losses = (" ".join(["network", *(cell + kind for cell in CELLS)]) for kind in ("", "_loss"))
-    seeds = ", ".join(map(str, SEEDS))
-    title = f"Test accuracy in % and loss, seeds {seeds}. 'reached': the % of real aggregations with the attack"
-    details = "network real_all_honest real_false_labels worst_seed reached attack"
-    report(rows(known), as_json, title, accuracies, losses, details)
+    tables = {
+        f"Test accuracy in %, mean of the seeds {', '.join(map(str, SEEDS))}. 'dsgd' is plain averaging": accuracies,
+        "Test loss. 'nan' means that the training has diverged": losses,
+        f"Test accuracy in % on real nodes, seed {SEEDS[0]}": "network real_all_honest real_false_labels",
+        "The worst attack. 'reached' is the % of real aggregations that had it": "network worst_seed reached attack",
+    }
+    for title, columns in tables.items():
+        report(rows(known), as_json, title, columns)
+        if as_json:  # One object has the columns of all tables.
+            break
     picture = out / ("stored.png" if data_dir is None else "headline.png")
     draw(known, picture)
     console.out(f"The runs are from {source}, and their picture is {picture}.")

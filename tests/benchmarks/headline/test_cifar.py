@@ -26,6 +26,19 @@ def test_real_nodes_get_the_worst_steady_attack_and_no_run_is_repeated(monkeypat
     assert [json.loads(line)["accuracy"] for line in first.splitlines()[-3:]] == pytest.approx([70] * 3)
 
 
+def test_small_model_meets_its_worst_attacks_again_at_the_lower_rate(monkeypatch, tmp_path):
+    trained, scores = [], {ABSENT: 0.1, "drift": 0.2, "climb": 0.3, "huge": 0.4}
+
+    def train(setting, network, attack, seed):
+        trained.append((setting.trial(network, attack, seed).training().lr, attack))
+        return Result(scores.get(attack, 0.5))
+
+    monkeypatch.setattr(Setting, "train", train)
+    monkeypatch.setattr(cifar, "on_real_nodes", lambda *_: Result(0.7))
+    CliRunner().invoke(app, f"cifar --data-dir {tmp_path} --results {tmp_path}/runs.jsonl", catch_exceptions=False)
+    assert trained[-5:] == [(0.03, "climb"), *((cifar.LOWER_RATE, attack) for attack in scores)]
+
+
 def test_missing_run_is_named():
     with pytest.raises(ConfigError, match="lack the run"):
         list(cifar.rows(Results(None)))
@@ -35,9 +48,7 @@ def test_command_without_data_prints_the_figures_of_the_manual():
     printed = CliRunner().invoke(app, "cifar --json", catch_exceptions=False).stdout
     section = (ROOT / "docs/benchmarks.md").read_text().split("## Does it hold on harder data?")[1].split("\n## ")[0]
     for row in map(json.loads, printed.splitlines()):
-        if row["model"] == cifar.SMALL and row["attack"] in ("sink", "huge", "climb"):
-            assert f"{row['accuracy']:.0f} % under `{row['attack']}`" in section
-        elif row["model"] == cifar.LARGE and row["accuracy"] is not None:
+        if row["model"] == cifar.LARGE and row["accuracy"] is not None:
             assert f"{row['accuracy']:.1f} %" in section
 
 
