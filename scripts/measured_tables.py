@@ -17,7 +17,8 @@ from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, UNDEFENDED
 from benchmarks.quality.attacked import FORMER, MASKED, Grid
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.network import LOCAL_STEPS
-from benchmarks.quality.results import MEASURED, Results
+from benchmarks.quality.results import FORMER_RULES, MEASURED, Result, Results, Run
+from p2pnode.testbed.experiments.grid import NO_ATTACK
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -126,6 +127,19 @@ def _attacks_of_byzfl() -> str:
     return _markdown(["accuracy (loss)", "`Aggregator`", "plain mean"], map(cells, rows))
 
 
+def _resnet() -> str:
+    known, rounds = Results(cifar.STORED, read_only=True), (100, 200, 300, 400)
+
+    def cells(run: Run, result: Result) -> list[str]:
+        name = "all honest" if run.column == NO_ATTACK else f"`{run.column}`"
+        name += f", with the former rule `{run.rule}`" * (run.rule == FORMER_RULES[cifar.RECIPE])
+        curve = {steps // LOCAL_STEPS: f"{100 * score:.0f} %" for steps, score in result.curve or ()}
+        return [name, *(curve[one] for one in rounds), f"{100 * result.score:.1f} % ({result.loss:.2f})"]
+
+    head = "accuracy (loss) after round", *map(str, (*rounds, cifar.ROUNDS))
+    return _markdown(head, (cells(run, result) for run in cifar.runs(known) if (result := known.get(run))))
+
+
 def _lenet() -> str:
     rows = list(cifar.rows(Results(cifar.STORED, read_only=True)))
     cells = {(row.model, row.attack): _with_loss(row.accuracy, row.loss) for row in rows}
@@ -137,6 +151,7 @@ def _lenet() -> str:
 
 TABLES: dict[str, Callable[[], str]] = {
     "headline": _headline,
+    "ResNet": _resnet,
     "LeNet": _lenet,
     "attacks of ByzFL": _attacks_of_byzfl,
     "long runs": partial(
