@@ -65,7 +65,7 @@ def cifar(
 ) -> None:
     """Five real nodes of consensus on CIFAR-10: all honest, and under the worst steady attack with two rules.
 
-    It prints our stored runs. With --data-dir, it trains again, which takes two cores almost two hours.
+    It prints our stored runs. With --data-dir, it trains again, which takes two cores about two and a half hours.
     The small network of the task cifar10 chooses the attack, against today's rule.
     """
     known = Results(STORED, read_only=True) if data_dir is None else Results(results)

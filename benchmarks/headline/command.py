@@ -26,7 +26,7 @@ def headline(
     out: Annotated[Path, typer.Option(help="Folder for the picture and the runs.")] = Path("runs/headline"),
     as_json: AsJson = False,
 ) -> None:
-    """The README's table: both recipes and ByzFL's best rule, each under the worst attack that a search finds.
+    """The README's table: both recipes and ByzFL's most robust rule, each under the worst attack of a search.
 
     It prints our stored runs. With --data-dir, it installs ByzFL, searches and trains again, which takes hours.
     It then skips the runs that --out has, so use a new folder after the code has changed.

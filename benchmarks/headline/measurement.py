@@ -1,4 +1,4 @@
-"""Searches each network's worst attack and ByzFL's best rule and rate, and trains all that the table needs."""
+"""Searches each network's worst attack and ByzFL's most robust rule and rate, and trains all that the table needs."""
 
 import math
 from collections.abc import Callable, Mapping, Sequence

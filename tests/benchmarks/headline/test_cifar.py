@@ -47,9 +47,13 @@ def test_missing_run_is_named():
 def test_command_without_data_prints_the_figures_of_the_manual():
     printed = CliRunner().invoke(app, "cifar --json", catch_exceptions=False).stdout
     section = (ROOT / "docs/benchmarks.md").read_text().split("## Does it hold on harder data?")[1].split("\n## ")[0]
+    accuracy = {}
     for row in map(json.loads, printed.splitlines()):
-        if row["model"] == cifar.LARGE and row["accuracy"] is not None:
-            assert f"{row['accuracy']:.1f} %" in section
+        accuracy.setdefault(row["model"], []).append(row["accuracy"])
+    honest, attacked, *_ = accuracy[cifar.LARGE]
+    assert f"costs `consensus` {honest - attacked:.1f} points" in section
+    others = sorted(accuracy[cifar.SMALL][1:])[cifar.REPEATED :]
+    assert f"five steady attacks leave {others[0]:.0f} to {others[-1]:.0f} %" in section
 
 
 def test_network_has_the_depth_of_its_name():
