@@ -31,7 +31,8 @@ def save_pretrained(folder: Path) -> None:
 
 
 def made(origin: str, stored: Tensor) -> Tensor:
-    computed = (torch.arange(stored.numel()).view(SHAPE) * 0.37).sin().exp()
+    # On AMD's processors, no setting changes the rounding of MKL's sine. The sigmoid is torch's own.
+    computed = (torch.arange(stored.numel()).view(SHAPE) * 0.37).sin().sigmoid()
     return {
         "loaded": stored.clone(),
         "cast": stored.bfloat16(),

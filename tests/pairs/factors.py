@@ -136,7 +136,7 @@ def command(row):
 def _model_of(row):
     if row["kind"] == "table":
         return f"{row.get('model', 'linear')}{1 if 'ignore' in row else 2}"
-    return row.get("task", "digits").partition(".")[0]
+    return "own_code" if row["kind"] == "script" else row.get("task", "digits").partition(".")[0]
 
 
 def write_inputs(folder):

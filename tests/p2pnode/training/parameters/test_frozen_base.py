@@ -37,7 +37,7 @@ from torch import nn
 def model():
     module = nn.Linear(2, 2)
     module.base = nn.Parameter(load_file(Path(__file__).with_name("base"))["base"].clone(), requires_grad=False)
-    module.table = nn.Parameter((torch.arange(2**18) * 0.37).sin(), requires_grad=False)
+    module.table = nn.Parameter((torch.arange(2**18) * 0.37).sin().sigmoid(), requires_grad=False)
     return module
 
 if __name__ == "__main__":
