@@ -249,7 +249,7 @@ def test_attack_in_the_settings_enters_no_further_network(stopped):
 def test_node_that_cannot_start_says_why_and_stays_off(stopped):
     e = stopped["e"]
     assert "no-such-attack" in e.run("scripts/lan start --attack no-such-attack", code=1).partition("Ctrl-C")[2]
-    assert not e.container()["State"]["Running"]
+    assert not e.as_root("docker", "ps", "--all", "--quiet"), "its container would start again after a reboot"
     e.run(STOP)
 
 
