@@ -137,7 +137,7 @@ def _resnet() -> str:
         return [name, *(curve[one] for one in rounds), f"{100 * result.score:.1f} % ({result.loss:.2f})"]
 
     head = "accuracy (loss) after round", *map(str, (*rounds, cifar.ROUNDS))
-    return _markdown(head, (cells(run, result) for run in cifar.runs(known) if (result := known.get(run))))
+    return _markdown(head, (cells(run, cifar.result_of(known, run)) for run in cifar.runs(known)))
 
 
 def _lenet() -> str:

@@ -92,7 +92,7 @@ def _train_small(known: Results, small: Setting, attacks: Sequence[str]) -> None
 
 def _worst_attacks(known: Results) -> list[str]:
     """Returns the steady attacks that have harmed the small model most, the worst one first."""
-    return sorted(STEADY, key=lambda one: _result_of(known, _small().run(RECIPE, one, SEARCH_SEED)).score)[:REPEATED]
+    return sorted(STEADY, key=lambda one: result_of(known, _small().run(RECIPE, one, SEARCH_SEED)).score)[:REPEATED]
 
 
 def runs(known: Results) -> list[Run]:
@@ -104,7 +104,7 @@ def runs(known: Results) -> list[Run]:
     ]
 
 
-def _result_of(known: Results, run: Run) -> Result:
+def result_of(known: Results, run: Run) -> Result:
     if (result := known.get(run)) is None:
         raise ConfigError(f"the results lack the run {run} with the rule {run.rule}", remedy="give --data-dir")
     return result
@@ -117,8 +117,7 @@ def rows(known: Results) -> Iterator[Row]:
         LARGE: runs(known),
     }
     for model, run in ((model, run) for model, its_runs in models.items() for run in its_runs):
-        if (one := known.get(run)) is None:
-            continue
+        one = result_of(known, run)
         reached = None if one.reached is None else 100 * one.reached
         minutes = None if one.seconds is None else one.seconds / 60
         yield Row(model, str(run.rule), run.column, 100 * one.score, one.loss, reached, minutes)

@@ -50,8 +50,9 @@ def test_command_without_data_prints_the_figures_of_the_manual():
     accuracy = {}
     for row in map(json.loads, printed.splitlines()):
         accuracy.setdefault(row["model"], []).append(row["accuracy"])
-    honest, attacked, *_ = accuracy[cifar.LARGE]
+    honest, attacked, former = accuracy[cifar.LARGE]
     assert f"costs `consensus` {honest - attacked:.1f} points" in section
+    assert f"the former rule loses {honest - former:.1f}" in section
     others = sorted(accuracy[cifar.SMALL][1:])[cifar.REPEATED :]
     assert f"five steady attacks leave {others[0]:.0f} to {others[-1]:.0f} %" in section
 
