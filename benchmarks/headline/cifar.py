@@ -116,11 +116,12 @@ def rows(known: Results) -> Iterator[Row]:
         SLOWER: [_small(lr=LOWER_RATE).run(RECIPE, attack, SEARCH_SEED) for attack in (ABSENT, *_worst_attacks(known))],
         LARGE: runs(known),
     }
-    for model, run in ((model, run) for model, its_runs in models.items() for run in its_runs):
-        one = result_of(known, run)
-        reached = None if one.reached is None else 100 * one.reached
-        minutes = None if one.seconds is None else one.seconds / 60
-        yield Row(model, str(run.rule), run.column, 100 * one.score, one.loss, reached, minutes)
+    for model, its_runs in models.items():
+        for run in its_runs:
+            one = result_of(known, run)
+            reached = None if one.reached is None else 100 * one.reached
+            minutes = None if one.seconds is None else one.seconds / 60
+            yield Row(model, str(run.rule), run.column, 100 * one.score, one.loss, reached, minutes)
 
 
 def on_real_nodes(run: Run, data_dir: Path, task: str = TASK) -> Result:

@@ -49,8 +49,9 @@ def headline(
         f"Test accuracy in % on real nodes, seed {SEEDS[0]}": "network real_all_honest real_false_labels",
         "The worst attack. 'reached' is the % of real aggregations that had it": "network worst_seed reached attack",
     }
+    measured = list(rows(known))
     for title, columns in tables.items():
-        report(rows(known), as_json, title, columns)
+        report(measured, as_json, title, columns)
         if as_json:  # One object has the columns of all tables.
             break
     picture = out / ("stored.png" if data_dir is None else "headline.png")
