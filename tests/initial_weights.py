@@ -37,7 +37,7 @@ def made(origin: str, stored: Tensor) -> Tensor:
         "loaded": stored.clone(),
         "cast": stored.bfloat16(),
         "cast twice": stored.half().float(),
-        "nudged": stored * (1 + computed / 200) / (1 + computed.roll(1) / 200),  # as by a merged adapter
+        "nudged": stored + (computed - computed.roll(1)) / 20,  # as by a merged adapter
         "computed": computed,
         "seeded": torch.randn(SHAPE, generator=torch.Generator().manual_seed(0)),
         "random": torch.randn(SHAPE),

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
@@ -38,6 +38,8 @@ def model():
     module = nn.Linear(2, 2)
     module.base = nn.Parameter(load_file(Path(__file__).with_name("base"))["base"].clone(), requires_grad=False)
     module.table = nn.Parameter((torch.arange(2**18) * 0.37).sin().sigmoid(), requires_grad=False)
+    factor = torch.arange(2**16).view(256, 256) % 977 / 977
+    module.product = nn.Parameter(factor @ factor, requires_grad=False)
     return module
 
 if __name__ == "__main__":
@@ -63,23 +65,25 @@ def test_site_on_another_processor_starts_with_the_founders_bits(tmp_path, monke
     sites = json.loads(subprocess.check_output(command, env=os.environ | WITHOUT_AVX, cwd=Path(__file__).parents[4]))
     for seed, (founder, site) in enumerate(zip(founders, sites, strict=True)):
         assert site["started"] == founder, f"seed {seed}"
-    computed = weights.tensor_digest(initial_weights.made("computed", torch.ones(initial_weights.SHAPE)))
-    assert any(computed in founder.values() for founder in founders)
-    assert not any(computed in site["built"].values() for site in sites), "the processors must round differently"
+    stored = load_file(tmp_path / "pretrained/model.safetensors")["1"]
+    for origin in ("computed", "nudged"):
+        digest = weights.tensor_digest(initial_weights.made(origin, stored))
+        assert any(digest in founder.values() for founder in founders)
+        assert not any(digest in site["built"].values() for site in sites), f"{origin} weights must round differently"
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("source", ["--task={}:model", f"-- {sys.executable} {{}}"], ids=["task", "script"])
-def test_large_base_of_an_unknown_file_stays_and_a_computed_table_beside_it_travels(tmp_path, call, source):
+def test_large_base_of_an_unknown_file_stays_and_computed_weights_beside_it_travel(tmp_path, call, source):
     save_file({"base": torch.arange(2.0**24 + 1)}, tmp_path / "base")
     (code := tmp_path / "large.py").write_text(LARGE)
     options = "--address=a=127.0.0.1:7001", "--recipe=consensus", *source.format(code).split()
     status, _, printed = call("init", tmp_path / "net", *options)
     assert status == 0, printed
     assert "in no safetensors file that was found: base. " in printed
-    assert "all members get these frozen weights, since no safetensors file that was found has them: table" in printed
+    assert "get these frozen weights, since no safetensors file that was found has them: table and 1 more" in printed
     home, make = Home(tmp_path / "net/a"), import_object(f"{code}:model")
-    assert set(weights.read(home.start, as_stored=True)[0]) == {"weight", "bias", "table"}
+    assert set(weights.read(home.start, as_stored=True)[0]) == {"weight", "bias", "table", "product"}
     load_start(home, genesis := Genesis.load(home.genesis), make())
     (other := make()).base.data[5] += 1
     with raises("weights.other-frozen-base", match=r"did not travel: base\. .* processor \(x86_64, AVX"):
