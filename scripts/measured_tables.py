@@ -133,11 +133,12 @@ def _resnet() -> str:
     def cells(run: Run, result: Result) -> list[str]:
         name = "all honest" if run.column == NO_ATTACK else f"`{run.column}`"
         name += f", with the former rule `{run.rule}`" * (run.rule == FORMER_RULES[cifar.RECIPE])
+        name += f", with `--lr-cooldown {cifar.COOLDOWN}`" * (run.workload == cifar.COOLED)
         curve = {steps // LOCAL_STEPS: f"{100 * score:.0f} %" for steps, score in result.curve or ()}
         return [name, *(curve[one] for one in rounds), f"{100 * result.score:.1f} % ({result.loss:.2f})"]
 
     head = "accuracy (loss) after round", *map(str, (*rounds, cifar.ROUNDS))
-    return _markdown(head, (cells(run, cifar.result_of(known, run)) for run in cifar.runs(known)))
+    return _markdown(head, (cells(run, known.require(run)) for run in cifar.runs(known)))
 
 
 def _lenet() -> str:

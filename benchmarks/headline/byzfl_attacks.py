@@ -26,7 +26,7 @@ from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.results import MEASURED, Result, Results, Run
 from benchmarks.quality.workloads import Workload
 from benchmarks.support import byzfl_library
-from p2pnode.errors import ConfigError, NonFinite
+from p2pnode.errors import NonFinite
 from p2pnode.testbed.experiments.provenance import rule_and_revision
 
 STORED = MEASURED / "byzfl-attacks.jsonl"
@@ -98,9 +98,7 @@ def run_of(rule: str, attack: str, seed: int) -> Run:
 def rows(known: Results) -> Iterator[Row]:
     """Raises a `ConfigError` if a run is missing."""
     for attack in (ABSENT, *ATTACKS):
-        ours, mean = (known.of_all(run_of(rule, attack, seed) for seed in SEEDS) for rule in RULES)
-        if ours is None or mean is None:
-            raise ConfigError(f"the results lack a run of {attack} with today's rule", remedy="give --data-dir")
+        ours, mean = ([known.require(run_of(rule, attack, seed)) for seed in SEEDS] for rule in RULES)
         yield Row(attack, *_means(ours), 100 * min(one.score for one in ours), *_means(mean))
 
 

@@ -18,7 +18,6 @@ from benchmarks.quality.network import LOCAL_STEPS, for_scripts, require_complet
 from benchmarks.quality.results import FORMER_RULES, MEASURED, Result, Results, Run
 from benchmarks.quality.workloads import SITES
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED, STEADY
 from p2pnode.testbed.experiments.grid import NO_ATTACK
 from p2pnode.testbed.experiments.provenance import rule_and_revision
@@ -38,6 +37,11 @@ LOWER_RATE, REPEATED = 0.01, 3
 """The small model meets so many of its worst attacks again, at a third of the task's learning rate."""
 
 SLOWER = f"{SMALL} at {LOWER_RATE}"
+
+COOLDOWN = 0.5
+"""The large model trains again with a learning rate that falls to zero in this last share of the run."""
+
+COOLED = f"{LARGE} with a cooldown"
 
 TASK = f"{Path(__file__).with_name('resnet.py')}:task"
 
@@ -65,8 +69,9 @@ def cifar(
 ) -> None:
     """Five real nodes of consensus on CIFAR-10: all honest, and under the worst steady attack with two rules.
 
-    It prints our stored runs. With --data-dir, it trains again, which takes two cores about two and a half hours.
-    The small network of the task cifar10 chooses the attack, against today's rule.
+    It prints our stored runs. With --data-dir, it trains again, which takes two cores about four hours.
+    The small network of the task cifar10 chooses the attack, against today's rule. That rule's two runs are repeated
+    with a cooldown of the learning rate.
     """
     known = Results(STORED, read_only=True) if data_dir is None else Results(results)
     if data_dir is not None:
@@ -92,36 +97,33 @@ def _train_small(known: Results, small: Setting, attacks: Sequence[str]) -> None
 
 def _worst_attacks(known: Results) -> list[str]:
     """Returns the steady attacks that have harmed the small model most, the worst one first."""
-    return sorted(STEADY, key=lambda one: result_of(known, _small().run(RECIPE, one, SEARCH_SEED)).score)[:REPEATED]
+    return sorted(STEADY, key=lambda one: known.require(_small().run(RECIPE, one, SEARCH_SEED)).score)[:REPEATED]
 
 
 def runs(known: Results) -> list[Run]:
-    """Returns the three runs of real nodes. Their attack is the worst of those that `known` has for the small model."""
+    """Returns the runs of real nodes. Their attack is the worst of those that `known` has for the small model."""
+
+    def run(model: str, column: str, rule: str | None = None) -> Run:
+        return Run(model, SEED, column, *rule_and_revision(RECIPE, rule), ROUNDS * LOCAL_STEPS, LOCAL_STEPS)
+
     attack = _worst_attacks(known)[0]
-    return [
-        Run(LARGE, SEED, column, *rule_and_revision(RECIPE, rule), ROUNDS * LOCAL_STEPS, LOCAL_STEPS)
-        for column, rule in ((NO_ATTACK, None), (attack, None), (attack, FORMER_RULES[RECIPE]))
-    ]
-
-
-def result_of(known: Results, run: Run) -> Result:
-    if (result := known.get(run)) is None:
-        raise ConfigError(f"the results lack the run {run} with the rule {run.rule}", remedy="give --data-dir")
-    return result
+    constant_rate = run(LARGE, NO_ATTACK), run(LARGE, attack), run(LARGE, attack, FORMER_RULES[RECIPE])
+    return [*constant_rate, run(COOLED, NO_ATTACK), run(COOLED, attack)]
 
 
 def rows(known: Results) -> Iterator[Row]:
-    models = {
-        SMALL: [_small().run(RECIPE, attack, SEARCH_SEED) for attack in (ABSENT, *STEADY)],
-        SLOWER: [_small(lr=LOWER_RATE).run(RECIPE, attack, SEARCH_SEED) for attack in (ABSENT, *_worst_attacks(known))],
-        LARGE: runs(known),
-    }
-    for model, its_runs in models.items():
-        for run in its_runs:
-            one = result_of(known, run)
-            reached = None if one.reached is None else 100 * one.reached
-            minutes = None if one.seconds is None else one.seconds / 60
-            yield Row(model, str(run.rule), run.column, 100 * one.score, one.loss, reached, minutes)
+    def row(model: str, run: Run) -> Row:
+        one = known.require(run)
+        reached = None if one.reached is None else 100 * one.reached
+        minutes = None if one.seconds is None else one.seconds / 60
+        return Row(model, str(run.rule), run.column, 100 * one.score, one.loss, reached, minutes)
+
+    for attack in (ABSENT, *STEADY):
+        yield row(SMALL, _small().run(RECIPE, attack, SEARCH_SEED))
+    for attack in (ABSENT, *_worst_attacks(known)):
+        yield row(SLOWER, _small(lr=LOWER_RATE).run(RECIPE, attack, SEARCH_SEED))
+    for run in runs(known):
+        yield row(run.workload, run)
 
 
 def on_real_nodes(run: Run, data_dir: Path, task: str = TASK) -> Result:
@@ -134,6 +136,8 @@ def on_real_nodes(run: Run, data_dir: Path, task: str = TASK) -> Result:
     rounds = (run.steps or 0) // LOCAL_STEPS
     options = f"--recipe {RECIPE} --rule {run.rule} --nodes {SITES} --f {F} {attack} --alpha {ALPHA} --seed {run.seed}"
     options += f" --steps {rounds} --patience 60 --score-every {SCORE_EVERY} --evaluations 1 --no-rollback --json"
+    if run.workload == COOLED:
+        options += f" --lr-cooldown {COOLDOWN}"
     began = time.monotonic()
     with TemporaryDirectory(prefix="p2pnode-") as out, for_scripts():
         words = "testnet", "--task", task, "--data-dir", data_dir, "--out", out, *options.split()

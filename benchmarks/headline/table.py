@@ -5,8 +5,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, FALSE_LABELS, REAL, RECIPES, SEEDS, UNDEFENDED, Setting
-from benchmarks.quality.results import MEASURED, Result, Results, Run
-from p2pnode.errors import ConfigError
+from benchmarks.quality.results import MEASURED, Result, Results, Run, incomplete
 from p2pnode.testbed.experiments.grid import NO_ATTACK
 
 STORED = MEASURED / "headline.jsonl"
@@ -75,22 +74,20 @@ def _row(known: Results, network: str) -> Row:
 def worst_attack(known: Results, network: str) -> str:
     """Returns the worst of all attacks that this network has met on the table's seeds. False labels are one of them."""
     if not (attacks := [run.column for run in _attacked(known) if run.workload == network]):
-        raise _incomplete(f"{network} under an attack")
+        raise incomplete(f"{network} under an attack")
     return min(attacks, key=lambda attack: _percent(results_of(known, network, attack)))
 
 
 def best_of_byzfl(known: Results) -> str:
     """Returns the network of ByzFL that keeps most under its own worst attack."""
     if not (networks := [run.workload for run in _attacked(known) if run.workload.startswith(BYZFL)]):
-        raise _incomplete("ByzFL under an attack")
+        raise incomplete("ByzFL under an attack")
     return max(networks, key=lambda network: _percent(results_of(known, network, worst_attack(known, network))))
 
 
 def results_of(known: Results, network: str, attack: str, seeds: Sequence[int] = SEEDS) -> list[Result]:
     """Returns the result of each seed."""
-    if (found := known.of_all(_SETTING.run(network, attack, seed) for seed in seeds)) is None:
-        raise _incomplete(f"{network} with the attack {attack}")
-    return found
+    return [known.require(_SETTING.run(network, attack, seed)) for seed in seeds]
 
 
 def percent_and_loss(results: Sequence[Result]) -> tuple[float, float]:
@@ -109,10 +106,3 @@ def _percent(results: Sequence[Result]) -> float:
 
 def _lowest_percent(results: Sequence[Result]) -> float:
     return 100 * min(one.score for one in results)
-
-
-def _incomplete(what: str) -> ConfigError:
-    return ConfigError(
-        f"the results lack a run of {what}",
-        remedy="let the measurement finish. Runs of another rule or revision do not count",
-    )

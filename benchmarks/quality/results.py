@@ -70,6 +70,14 @@ class Result:
 _RUN, _RESULT = TypeAdapter(Run), TypeAdapter(Result)
 
 
+def incomplete(what: str) -> ConfigError:
+    """Returns the error of a table whose measurement lacks a run."""
+    return ConfigError(
+        f"the results lack a run of {what}",
+        remedy="let the measurement finish, with --data-dir. Runs of another rule or revision do not count",
+    )
+
+
 class Results:
     """Holds the result of each finished run. A file, if one is given, has one JSON object for each of them.
 
@@ -88,6 +96,12 @@ class Results:
 
     def get(self, run: Run) -> Result | None:
         return self._known.get(run)
+
+    def require(self, run: Run) -> Result:
+        """Returns the result of this run, and raises a `ConfigError` if it has none."""
+        if (result := self.get(run)) is None:
+            raise incomplete(str(run) if run.rule is None else f"{run}, with the rule {run.rule}")
+        return result
 
     def of_all(self, runs: Iterable[Run]) -> list[Result] | None:
         """Returns the result of each of these runs, or None if any is missing."""

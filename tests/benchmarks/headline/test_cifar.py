@@ -18,12 +18,18 @@ pytestmark = pytest.mark.long
 def test_real_nodes_get_the_worst_steady_attack_and_no_run_is_repeated(monkeypatch, tmp_path):
     trained, scores = [], {ABSENT: 0.1, "drift": 0.2}
     monkeypatch.setattr(Setting, "train", lambda _, _network, attack, _seed: Result(scores.get(attack, 0.5)))
-    monkeypatch.setattr(cifar, "on_real_nodes", lambda run, _: trained.append((run.column, run.rule)) or Result(0.7))
+    monkeypatch.setattr(cifar, "on_real_nodes", lambda run, _: trained.append(run) or Result(0.7))
     command = f"cifar --data-dir {tmp_path} --results {tmp_path}/runs.jsonl --json"
     first, second = (CliRunner().invoke(app, command, catch_exceptions=False).stdout for _ in range(2))
-    assert trained == [("none", "judged-huber-mean"), ("drift", "judged-huber-mean"), ("drift", "sized-huber-mean")]
+    assert [(run.workload, run.column, run.rule) for run in trained] == [
+        (cifar.LARGE, "none", "judged-huber-mean"),
+        (cifar.LARGE, "drift", "judged-huber-mean"),
+        (cifar.LARGE, "drift", "sized-huber-mean"),
+        (cifar.COOLED, "none", "judged-huber-mean"),
+        (cifar.COOLED, "drift", "judged-huber-mean"),
+    ]
     assert first == second
-    assert [json.loads(line)["accuracy"] for line in first.splitlines()[-3:]] == pytest.approx([70] * 3)
+    assert [json.loads(line)["accuracy"] for line in first.splitlines()[-5:]] == pytest.approx([70] * 5)
 
 
 def test_small_model_meets_its_worst_attacks_again_at_the_lower_rate(monkeypatch, tmp_path):
@@ -40,7 +46,7 @@ def test_small_model_meets_its_worst_attacks_again_at_the_lower_rate(monkeypatch
 
 
 def test_missing_run_is_named():
-    with pytest.raises(ConfigError, match="lack the run"):
+    with pytest.raises(ConfigError, match=r"lack a run of consensus, seed 1000, .*, with the rule judged-huber-mean"):
         list(cifar.rows(Results(None)))
 
 
@@ -52,7 +58,9 @@ def test_command_without_data_prints_the_figures_of_the_manual():
         accuracy.setdefault(row["model"], []).append(row["accuracy"])
     honest, attacked, former = accuracy[cifar.LARGE]
     assert f"costs `consensus` {honest - attacked:.1f} points" in section
-    assert f"the former rule loses {honest - former:.1f}" in section
+    assert f"The former rule ends {honest - former:.1f} points below" in section
+    honest, attacked = accuracy[cifar.COOLED]
+    assert f"and {honest - attacked:.1f} if that rate cools down" in section
     others = sorted(accuracy[cifar.SMALL][1:])[cifar.REPEATED :]
     assert f"five steady attacks leave {others[0]:.0f} to {others[-1]:.0f} %" in section
 
@@ -71,3 +79,16 @@ def test_real_nodes_give_a_curve_that_ends_with_the_last_model(monkeypatch, tmp_
     assert [steps for steps, _ in result.curve] == [0, 30, 60]
     assert result.curve[-1][1] == result.score > result.curve[0][1]
     assert result.reached > 0.5
+
+
+@pytest.mark.parametrize(("model", "cooldown"), [(cifar.LARGE, 0), (cifar.COOLED, cifar.COOLDOWN)])
+def test_only_the_cooled_runs_have_a_cooldown_in_their_genesis(monkeypatch, tmp_path, model, cooldown):
+    founded, require_complete = [], cifar.require_complete
+
+    def note_genesis(result, home, updates):
+        founded.append(json.loads(home.genesis.read_bytes()))
+        require_complete(result, home, updates)
+
+    monkeypatch.setattr(cifar, "require_complete", note_genesis)
+    cifar.on_real_nodes(Run(model, 1, "none", "judged-huber-mean", steps=20), tmp_path, "digits")
+    assert [genesis["training"].get("lr_cooldown", 0) for genesis in founded] == [cooldown]
