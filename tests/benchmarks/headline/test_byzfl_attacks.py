@@ -26,7 +26,7 @@ def test_command_prints_a_row_for_each_attack():
 
 
 def test_missing_run_is_refused():
-    with pytest.raises(ConfigError, match=r"lack a run of .*, seed 31, absent"):
+    with pytest.raises(ConfigError, match="lack a run of Aggregator, seed 31, absent"):
         list(byzfl_attacks.rows(Results()))
 
 

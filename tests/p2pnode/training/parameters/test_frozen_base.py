@@ -81,7 +81,8 @@ def test_large_base_of_an_unknown_file_stays_and_computed_weights_beside_it_trav
     status, _, printed = call("init", tmp_path / "net", *options)
     assert status == 0, printed
     assert "in no safetensors file that was found: base. " in printed
-    assert "get these frozen weights, since no safetensors file that was found has them: table and 1 more" in printed
+    sent = "all members get these frozen weights, since no safetensors file that was found has them: table and 1 more"
+    assert sent in printed
     home, make = Home(tmp_path / "net/a"), import_object(f"{code}:model")
     assert set(weights.read(home.start, as_stored=True)[0]) == {"weight", "bias", "table", "product"}
     load_start(home, genesis := Genesis.load(home.genesis), make())
