@@ -57,7 +57,7 @@ _BELOW_P2PNODE = {
     "export.pretrained": "node.final_weights.pretrained",
     "export.records": "node.final_weights.records",
     "files": "system.files",
-    "formats": "system.formats",
+    "formats": "legacy.formats",
     "interrupts": "system.interrupts",
     "json_text": "system.json_text",
     "monitoring.memory": "system.memory",

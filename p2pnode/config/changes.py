@@ -22,10 +22,10 @@ from p2pnode.config.relay_url import HIDDEN, RELAYS_MAX, RelayUrl
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.settings.table import SCHEDULE
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import CHANGE
 from p2pnode.protocols.change import Change, document_digest
 from p2pnode.protocols.committee import RECONFIGURATION, f_after_expulsion, honest_majority_quorum, staying_min
 from p2pnode.protocols.rounds.handover import Succession
-from p2pnode.system.formats import CHANGE
 from p2pnode.system.network_name import network_name
 
 CHANGE_BYTES_MAX = 8192

@@ -41,10 +41,10 @@ from p2pnode.config.settings.table import ON_BY_DEFAULT, SETTINGS, choose, requi
 from p2pnode.config.settings.training import WITH_PRIVACY, TrainingFields
 from p2pnode.config.shared_noise import Noise, Shares, require_sound, round_failure
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import CARD
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.system import user_files
-from p2pnode.system.formats import CARD
 from p2pnode.system.user_text import one_line
 
 _DOMAIN = b"p2pnode/genesis/v1\0"

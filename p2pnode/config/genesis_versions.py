@@ -11,7 +11,7 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, SerializerFunctionWrapHandler, model_serializer
 
 from p2pnode.config.settings import Settings
-from p2pnode.system.formats import Format
+from p2pnode.legacy.formats import Format
 
 GENESIS = Format("genesis", 2)
 

@@ -19,6 +19,7 @@ from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.legacy.formats import Format
 from p2pnode.monitoring.usage_message import RARELY
 from p2pnode.node.rounds.certified.certificate import Certificate, record_beside
 from p2pnode.node.runtime.lost_steps import WorkRecord
@@ -31,7 +32,6 @@ from p2pnode.sitedata.fit_record import read_fit
 from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.run_files import about, network_of
 from p2pnode.system.files import following_umask, replace_file, write_all
-from p2pnode.system.formats import Format
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import read_json
 

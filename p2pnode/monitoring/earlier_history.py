@@ -8,10 +8,10 @@ from pydantic import BaseModel, ValidationError
 
 from p2pnode import compat
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import RESULTS
 from p2pnode.monitoring.history import ExchangeSnapshot, Step
 from p2pnode.outputs.history import EvaluationJson
 from p2pnode.protocols.header import PeerId
-from p2pnode.system.formats import RESULTS
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 

@@ -16,11 +16,11 @@ from p2pnode.config.genesis import Genesis, Name
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import Format, NewerFormat
 from p2pnode.sitedata import class_counts
 from p2pnode.sitedata.statistics import REPORT, Numbers
 from p2pnode.storage.homes.run_files import about
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import Format, NewerFormat
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 

@@ -16,9 +16,9 @@ from p2pnode.config.genesis import Digest, Genesis, Name
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import Format
 from p2pnode.sitedata.cohort import Cohort
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import Format
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 FIT = Format("fit", 2)

@@ -9,8 +9,8 @@ from p2pnode.config.settings import check
 from p2pnode.config.settings.mistakes import keys_of
 from p2pnode.config.settings.toml_file import read_settings
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import Format
 from p2pnode.sitedata.wording import listed
-from p2pnode.system.formats import Format
 from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_json
 
 SCHEMA = Format("schema", 3)

@@ -15,6 +15,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, TrainingError
+from p2pnode.legacy.formats import Format
 from p2pnode.monitoring.log import Log
 from p2pnode.sitedata import statistics
 from p2pnode.sitedata.cohort import Cohort, record_own
@@ -24,7 +25,6 @@ from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
 from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import Format
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from pydantic import AfterValidator
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
-from p2pnode.system.formats import PRIVACY
+from p2pnode.legacy.formats import PRIVACY
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 Marks: TypeAlias = NDArray[np.uint64]

@@ -19,9 +19,9 @@ from safetensors import SafetensorError, safe_open
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import ARRAYS, WireVector, digest_of_parts
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.legacy.formats import CHECKPOINT
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, Digest, Slot
 from p2pnode.system.files import make_folder, replace_file, sync, write_again, write_all
-from p2pnode.system.formats import CHECKPOINT
 
 Unusable: TypeAlias = Callable[[Path, str], None]
 """Receives the path of an unusable file, and the reason."""

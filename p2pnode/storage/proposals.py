@@ -20,9 +20,9 @@ from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.legacy.formats import PROPOSALS
 from p2pnode.storage.checkpoint import Unusable
 from p2pnode.system.files import replace_file, sync, write_all
-from p2pnode.system.formats import PROPOSALS
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 _SUFFIX = ".json"

@@ -29,10 +29,10 @@ from numpy.typing import NDArray
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import digest_of, digest_of_parts
 from p2pnode.errors import DiskError, disk_errors
+from p2pnode.legacy.formats import Format
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, Slot
 from p2pnode.storage.journal import RecordFile
 from p2pnode.system.files import flush, make_folder, sync, write_again, write_all
-from p2pnode.system.formats import Format
 
 FORMAT = Format("rounds", 2)
 

@@ -34,10 +34,10 @@ from typing import NamedTuple
 from p2pnode.config.identity.batch_signatures import sign_batch
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError, disk_errors
+from p2pnode.legacy.formats import JOURNAL
 from p2pnode.protocols.header import NETWORK_BYTES, STEP_MAX, Signature, SigningRequest
 from p2pnode.storage.journal import Journal, lost_signatures, read_records
 from p2pnode.storage.recent_signatures import TOKEN_BYTES, RecentSignatures, read_recent, release_recent
-from p2pnode.system.formats import JOURNAL
 
 _SIGNED = struct.Struct(">BQH")
 """The record of a statement begins with its tag, the step, and the slot key's length. Slot key and statement follow."""

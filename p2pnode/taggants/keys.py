@@ -15,8 +15,8 @@ from safetensors.torch import save
 from torch import Tensor
 
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import Format
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import Format
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.tensors import is_dense
 

@@ -39,6 +39,7 @@ from p2pnode.export import contribution_words
 from p2pnode.export.checked_contributions import contradiction
 from p2pnode.export.contributions import Contributions
 from p2pnode.export.set_files import find_set
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.network.channels import ControlChannel, VectorChannel
 from p2pnode.network.codec import (
     EVIDENCE_MAGIC,
@@ -77,7 +78,6 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
-from p2pnode.system.formats import NewerFormat
 from p2pnode.system.user_files import parse_toml, read_text
 from p2pnode.training.gradient_weighting.factors import LONGEST, Factors
 from p2pnode.training.gradient_weighting.sizes import SizeFormat

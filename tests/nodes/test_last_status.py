@@ -17,12 +17,12 @@ from p2pnode.cli.operate.last_page import last_known_server
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.node.endings import last_status
 from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.node.runtime import event_loop
 from p2pnode.outputs.status import StatusJson
 from p2pnode.storage.proposals import approve
-from p2pnode.system.formats import NewerFormat
 from tests.loopback import PATIENCE_S, found_network, until
 from tests.loops import Loop, a_model, homes_for, results, started
 from tests.outputs import mismatches

@@ -13,13 +13,13 @@ from p2pnode.config.changes import next_genesis
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.site.home import Home
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.monitoring.metrics import render_metrics
 from p2pnode.protocols.header import FLOAT32, Header, Slot
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.journal import frame
 from p2pnode.storage.proposals import approved
 from p2pnode.storage.signer import DurableSigner
-from p2pnode.system.formats import NewerFormat
 from tests.raising import raises
 from tests.releases.conftest import RELEASES
 from tests.running_nodes import make, run_all

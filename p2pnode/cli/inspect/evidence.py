@@ -12,8 +12,8 @@ from p2pnode.config.genesis_versions import GENESIS
 from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.config.settings import check
 from p2pnode.errors import P2PNodeError, WireError
+from p2pnode.legacy.formats import EVIDENCE
 from p2pnode.network.codec import decode_evidence
-from p2pnode.system.formats import EVIDENCE
 from p2pnode.system.network_name import network_name
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_bytes
 

@@ -18,6 +18,7 @@ from p2pnode.config.site.disclosure import disclosures
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
+from p2pnode.legacy.formats import RESULTS
 from p2pnode.monitoring.members.words import account_in
 from p2pnode.monitoring.run_warnings import RunWarning, logged_warnings, with_result
 from p2pnode.node.endings.last_status import LastStatus
@@ -42,7 +43,6 @@ from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.run_files import step_of
 from p2pnode.storage.homes.run_sets import stating_its_set
-from p2pnode.system.formats import RESULTS
 from p2pnode.system.network_name import network_name
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 

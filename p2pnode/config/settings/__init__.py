@@ -28,7 +28,7 @@ from p2pnode.config.settings.mistakes import (
 )
 from p2pnode.config.settings.toml_file import read_settings
 from p2pnode.errors import ConfigError, with_remedy
-from p2pnode.system.formats import SETTINGS
+from p2pnode.legacy.formats import SETTINGS
 from p2pnode.system.user_text import one_line
 
 _PORT_MAX = 2**16 - 1

@@ -11,11 +11,11 @@ from pydantic import BaseModel, NonNegativeInt, PositiveInt, ValidationError
 from p2pnode.config.changes import extends
 from p2pnode.config.genesis import Digest
 from p2pnode.config.site.home import Home
+from p2pnode.legacy.formats import Format
 from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.storage.homes.home_files import write
 from p2pnode.storage.homes.run_files import about, genesis_in
 from p2pnode.storage.proposals import approved
-from p2pnode.system.formats import Format
 from p2pnode.system.json_text import dump_json
 
 FINAL_STATE = Format("final state")

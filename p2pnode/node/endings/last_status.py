@@ -14,12 +14,12 @@ from blake3 import blake3
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import DiskError
+from p2pnode.legacy.formats import Format
 from p2pnode.node.endings.states import RunRecord
 from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.outputs.status import StatusJson, as_status
 from p2pnode.storage.homes.run_files import about
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import Format
 from p2pnode.system.json_text import dump_json
 
 LAST_STATUS = Format("last status")

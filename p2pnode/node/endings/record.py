@@ -13,13 +13,13 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings import check
 from p2pnode.config.site.home import Home, RunHome
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import Format, NewerFormat
 from p2pnode.node.endings.older_homes import inferred_record
 from p2pnode.node.endings.states import RunRecord, ScriptRecord
 from p2pnode.outputs.status import RunStateJson
 from p2pnode.storage.homes.home_files import write
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
-from p2pnode.system.formats import Format, NewerFormat
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
 

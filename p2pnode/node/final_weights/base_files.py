@@ -18,9 +18,9 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import Format
 from p2pnode.node.final_weights.records import load_record
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import Format
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import matching_folders
 from p2pnode.training.parameters.tensors import is_dense

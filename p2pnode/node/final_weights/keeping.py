@@ -6,13 +6,13 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.scoring import INTERVAL_MAX
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, DiskError, disk_errors
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.monitoring.log import Log
 from p2pnode.node.final_weights.saving import final_content, folder_description
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.protocols.rounds.transfers.retention import HOME_MODELS
 from p2pnode.storage.homes.kept_models import KeptModels, KeptScore, model_file, with_kept_model
 from p2pnode.system.files import make_folder
-from p2pnode.system.formats import NewerFormat
 from p2pnode.system.json_text import finite
 from p2pnode.training.learner import Learner
 from p2pnode.training.parameters import weights

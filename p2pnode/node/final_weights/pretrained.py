@@ -16,9 +16,9 @@ from pydantic import BaseModel
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.legacy.formats import Format
 from p2pnode.node.final_weights.records import load_record
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import Format
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import are_small, matching_folders, pretrained_parameters, unmatched
 from p2pnode.training.parameters.pretrained_folders import candidate_folders

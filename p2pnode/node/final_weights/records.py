@@ -7,7 +7,7 @@ from typing import TypeVar
 from pydantic import BaseModel
 
 from p2pnode.errors import ConfigError
-from p2pnode.system.formats import Format
+from p2pnode.legacy.formats import Format
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 
 Record = TypeVar("Record", bound=BaseModel)

@@ -13,6 +13,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalMissing, WireError, disk_errors
+from p2pnode.legacy.formats import DECISION, VOTES
 from p2pnode.network.codec import decode, decode_memory, encode, encode_memory
 from p2pnode.protocols import votes
 from p2pnode.protocols.change import STOP_KEY, Decision, verify_decision
@@ -25,7 +26,6 @@ from p2pnode.storage.journal import lost_signatures
 from p2pnode.storage.proposals import forget
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.system.files import make_folder, replace_file, write_all
-from p2pnode.system.formats import DECISION, VOTES
 
 _REMEMBERED = re.compile(rf"{STOP_KEY}|commit \d+|prepare [1-9]\d*")
 """The slot keys of the votes on a change before which a node stores its memory. A prepare in ballot 0 changes none."""

@@ -5,10 +5,10 @@ from itertools import pairwise
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.node.membership.decisions import ended_networks
 from p2pnode.outputs.account import RemovalJson
-from p2pnode.system.formats import NewerFormat
 
 
 def removals(run: Home, genesis: Genesis) -> list[RemovalJson]:

@@ -14,6 +14,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import WireError
+from p2pnode.legacy.formats import CONDUCT, EVIDENCE
 from p2pnode.monitoring.log import Log
 from p2pnode.network.codec import decode_evidence, encode_evidence
 from p2pnode.network.peer_scores import PeerScores
@@ -24,7 +25,6 @@ from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import PeerId, Verify
 from p2pnode.system.files import make_folder, replace_file, write_all
-from p2pnode.system.formats import CONDUCT, EVIDENCE
 
 Job: TypeAlias = Callable[[], None]
 

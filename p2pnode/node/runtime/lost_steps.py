@@ -13,11 +13,11 @@ from typing import Annotated
 from pydantic import Field, NonNegativeInt
 
 from p2pnode.config.settings import Settings, check
+from p2pnode.legacy.formats import WORK
 from p2pnode.monitoring.situation.state import Advice
 from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
 from p2pnode.node.runtime.spans import Spans, extended
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import WORK
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import read_json
 

@@ -16,10 +16,10 @@ from p2pnode.config.settings import check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, unless_bad
+from p2pnode.legacy.formats import PRIVACY
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.trained_rows import KEY, TrainedRows, read_privacy
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import PRIVACY
 from p2pnode.system.json_text import dump_json
 from p2pnode.training.differential_privacy.ledger import Ledger, PrivateRun
 from p2pnode.training.differential_privacy.private_gradients import SECRET_BYTES, PrivateSums

@@ -22,6 +22,7 @@ from p2pnode.config.identity import batch_signatures
 from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import RECORDING
 from p2pnode.network import codec
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node import events
@@ -36,7 +37,6 @@ from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import Admission, VectorStore
-from p2pnode.system.formats import RECORDING
 from p2pnode.system.user_files import read_lines
 
 LINE_BYTES_MAX = 2**26

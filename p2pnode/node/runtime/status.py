@@ -13,6 +13,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import RunFailed, with_remedy
 from p2pnode.findings import Finding
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.monitoring.members.account import completed
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.run_warnings import RunWarning, with_result
@@ -55,7 +56,6 @@ from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
 from p2pnode.sitedata.site import Counts
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import NewerFormat
 from p2pnode.system.json_text import dump_json, finite
 from p2pnode.system.memory import peak_bytes
 from p2pnode.system.network_name import network_name

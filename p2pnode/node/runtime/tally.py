@@ -24,6 +24,7 @@ from p2pnode import compat
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import TALLY, NewerFormat
 from p2pnode.monitoring.earlier_history import read_history
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
@@ -33,7 +34,6 @@ from p2pnode.node.runtime.member_counts import MemberCounts
 from p2pnode.node.runtime.spans import Spans
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import TALLY, NewerFormat
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes, read_json
 

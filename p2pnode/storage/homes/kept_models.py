@@ -12,9 +12,9 @@ from pydantic import BaseModel, NonNegativeInt, ValidationError
 from p2pnode.arrays.series import lowest, thinned
 from p2pnode.config.site.home import RUN_FILES, Home, RunHome
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import Format
 from p2pnode.storage.homes.run_files import NAMES, network_of
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import Format
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 

@@ -22,9 +22,9 @@ from zipfile import BadZipFile, ZipFile
 from p2pnode.config.identity.keys import is_sealed
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.legacy.formats import HOME
 from p2pnode.system.access import require_access
 from p2pnode.system.files import UNFINISHED, flush, make_folder, replace_file, sync, write_all
-from p2pnode.system.formats import HOME
 
 _TOKEN_BYTES = 16
 _CHUNK_BYTES = 2**20

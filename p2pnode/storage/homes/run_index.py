@@ -8,8 +8,8 @@ from p2pnode.config.genesis import Digest, Genesis
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import RUNS
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import RUNS
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
 

@@ -44,8 +44,8 @@ from p2pnode.config.settings.toml_file import read_settings
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Refusal
+from p2pnode.legacy.formats import SETTINGS
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
-from p2pnode.system.formats import SETTINGS
 from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 from p2pnode.testbed.attacks.registry import (
     WORST,

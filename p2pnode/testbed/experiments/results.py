@@ -18,8 +18,8 @@ from pydantic_core import from_json
 
 from p2pnode.config.settings import Settings
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import TRIALS
 from p2pnode.system.files import flush
-from p2pnode.system.formats import TRIALS
 from p2pnode.system.json_text import finite
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.grid import canonical, key_of

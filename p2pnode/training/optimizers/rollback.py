@@ -17,8 +17,8 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
+from p2pnode.legacy.formats import Format
 from p2pnode.system.files import write_all
-from p2pnode.system.formats import Format
 from p2pnode.training.devices import CPU
 from p2pnode.training.host_copies import each_on_host
 

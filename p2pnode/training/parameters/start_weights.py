@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
-from p2pnode.system.formats import NewerFormat
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.system.user_text import one_line
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import is_plain, matching_folders

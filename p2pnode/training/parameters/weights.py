@@ -31,9 +31,9 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import Format
 from p2pnode.system.access import require_access
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import Format
 from p2pnode.training.host_copies import each_on_host
 from p2pnode.training.parameters.flat_model import exchanged_parameters
 from p2pnode.training.parameters.methods import invoke

@@ -16,11 +16,11 @@ from p2pnode.config.site.home import Home
 from p2pnode.export import contribution_words
 from p2pnode.export.checked_contributions import contradiction
 from p2pnode.export.contributions import Contributions, contributions_of
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.monitoring.history import History
 from p2pnode.node.rounds.certified.certificate import record_beside
 from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.protocols.header import Slot
-from p2pnode.system.formats import NewerFormat
 from tests.loopback import LogBook
 from tests.p2pnode.node.rounds.certified.test_certificate import GENESIS, MANIFEST
 from tests.p2pnode.node.rounds.scores.test_scoreboard import homes_for, make, play, state, to_the_end

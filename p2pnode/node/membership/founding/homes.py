@@ -18,6 +18,7 @@ from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.legacy.formats import Format
 from p2pnode.node.membership.decisions import enter, require_not_past
 from p2pnode.node.membership.founding.draw import Ticket
 from p2pnode.node.membership.founding.invitation import Invitation
@@ -29,7 +30,6 @@ from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.system.files import make_folder, replace_file, sync, write_all
-from p2pnode.system.formats import Format
 from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_text
 
 FOUNDING = Format("founding", 2)

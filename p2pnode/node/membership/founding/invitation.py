@@ -15,7 +15,7 @@ from pydantic import TypeAdapter
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import Address
 from p2pnode.errors import ConfigError
-from p2pnode.system.formats import Format
+from p2pnode.legacy.formats import Format
 
 INVITATION = Format("invitation")
 

@@ -16,13 +16,13 @@ from p2pnode.config.leave_one_out import allows_steps, without
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError, WireError, disk_errors
+from p2pnode.legacy.formats import Format
 from p2pnode.node.membership.decisions import decision_of, successor
 from p2pnode.node.rounds.certified.manifest import Manifest
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.storage.homes.run_sets import main_run
 from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.formats import Format
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.network_name import network_name
 from p2pnode.system.user_files import read_json

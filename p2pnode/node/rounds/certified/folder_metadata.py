@@ -12,8 +12,8 @@ from pathlib import Path
 from pydantic import BaseModel
 from torch import Tensor
 
+from p2pnode.legacy.formats import Format
 from p2pnode.node.rounds.certified.manifest import Layout, Manifest, layout, outline_of
-from p2pnode.system.formats import Format
 from p2pnode.training.parameters import weights
 
 _FORMAT = Format("signed outline", 1)

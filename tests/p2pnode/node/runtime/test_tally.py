@@ -12,11 +12,11 @@ import uvloop
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import DiskError
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.monitoring.history import History
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.protocols.header import Slot
-from p2pnode.system.formats import NewerFormat
 from tests.loopback import LogBook, found_network
 from tests.running_nodes import make, run_all, run_homes
 

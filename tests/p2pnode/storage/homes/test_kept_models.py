@@ -6,8 +6,8 @@ import pytest
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.storage.homes.kept_models import KEPT_MAX, KeptModels, KeptScore, index_file
-from p2pnode.system.formats import NewerFormat
 
 
 def index_of(losses, samples=None):

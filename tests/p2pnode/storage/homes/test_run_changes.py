@@ -6,9 +6,9 @@ import pytest
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.site.home import Home
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.storage.homes import moving, run_changes
 from p2pnode.storage.homes.runs import Runs
-from p2pnode.system.formats import NewerFormat
 from tests.loopback import found_network
 from tests.old_homes import contents, leave_files, variant
 from tests.raising import raises

@@ -5,7 +5,7 @@ import torch
 from torch.optim import Adam
 from torch.optim.lr_scheduler import StepLR
 
-from p2pnode.system.formats import NewerFormat
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.training.optimizers import rollback
 from tests.low_bit import LowBit
 from tests.raising import raises

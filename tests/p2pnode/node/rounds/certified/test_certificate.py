@@ -10,10 +10,10 @@ from p2pnode.cli import app
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.identity.keys import NodeKey
+from p2pnode.legacy.formats import NewerFormat
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.rounds.certified.manifest import Manifest, outline
 from p2pnode.protocols.rounds.messages import seal
-from p2pnode.system.formats import NewerFormat
 from p2pnode.training.parameters import weights
 from tests.raising import raises
 
