@@ -133,7 +133,6 @@ _BELOW_P2PNODE = {
     "sitedata.tables.workbooks": "sitedata.tables.reading.workbooks",
     "storage.home_files": "storage.homes.home_files",
     "storage.moving": "storage.homes.moving",
-    "storage.old_homes": "storage.homes.old_homes",
     "storage.run_changes": "storage.homes.run_changes",
     "storage.run_files": "storage.homes.run_files",
     "storage.run_index": "storage.homes.run_index",

@@ -1,10 +1,13 @@
 """No crash loses a file of a run, or gives it to another: in a migration, a change of runs, more steps, a deletion."""
 
+import json
+
 import pytest
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.leave_one_out import later_runs
+from p2pnode.node.endings.record import read_record, write_missing_records
 from p2pnode.storage.homes import run_changes
 from p2pnode.storage.homes.run_sets import enter_due_run, enter_run
 from p2pnode.storage.homes.runs import Runs
@@ -53,12 +56,23 @@ def test_old_home_with_remains_of_two_runs_migrates_across_any_crash(site, crash
     second, third = variant(first, 2), variant(first, 3)
     wanted = {1: only(leave_files(home, first), FINAL), 2: leave_files(home, second, step=2)}
     third.save(home.genesis)
-    cases = 0
-    for _ in crashes(home, lambda: run_changes.take_up(home, third)):
+    second.save(home.path.parent / "genesis.json")
+    events = {"event": "node starts", "network": second.network.hex()}, {"event": "failed", "reason": "the cause"}
+    home.log.write_text("".join(json.dumps(event | {"level": "error"}) + "\n" for event in events))
+    cases, journal = 0, home.journal.read_bytes()
+
+    def start(genesis):
+        write_missing_records(home)
+        run_changes.take_up(home, genesis)
+
+    for _ in crashes(home, lambda: start(third)):
         cases += 1
         assert contents(home) in (wanted, wanted | {3: {}})
-        run_changes.take_up(home, second)
-        assert (contents(home), at_top(home)) == (wanted, wanted[2])
+        assert read_record(home, second).cause == "the cause"
+        start(second)
+        home.log.unlink()
+        assert (contents(home), at_top(home), home.journal.read_bytes()) == (wanted, wanted[2], journal)
+        assert read_record(home, second).cause == "the cause"
     assert cases >= 15
 
 

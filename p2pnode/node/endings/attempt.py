@@ -8,7 +8,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import CalledBack, ConfigError, P2PNodeError
 from p2pnode.extensions.user_code import describe_error
 from p2pnode.monitoring.log import Log
-from p2pnode.node.endings.record import Changes, read_record, write_record
+from p2pnode.node.endings.record import Changes, read_record, write_missing_records, write_record
 from p2pnode.node.endings.states import RunRecord, is_stop
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.system.forced_exit import before_forced_exit
@@ -36,6 +36,7 @@ class Attempt:
 
     def __enter__(self) -> Self:
         if self._genesis is not None:  # Otherwise the node refuses to start, and there is no run to record.
+            write_missing_records(self._home)
             self._before = read_record(self._home, self._genesis)
         self._record({"state": "running", "cause": None, "process": os.getpid()}, refusal=None)
         self._held.enter_context(before_forced_exit(self.end))

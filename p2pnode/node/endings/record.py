@@ -7,6 +7,7 @@ process no longer holds its lock.
 
 import threading
 import time
+from contextlib import suppress
 from typing import TypedDict, Unpack
 
 from p2pnode.config.genesis import Genesis
@@ -14,11 +15,11 @@ from p2pnode.config.settings import check
 from p2pnode.config.site.home import Home, RunHome
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format, NewerFormat
-from p2pnode.node.endings.older_homes import inferred_record
+from p2pnode.legacy.logs import logged_state
 from p2pnode.node.endings.states import RunRecord, ScriptRecord
 from p2pnode.outputs.status import RunStateJson
 from p2pnode.storage.homes.home_files import write
-from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.storage.homes.run_files import about, genesis_in
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
@@ -63,13 +64,18 @@ def read_record(files: Home, genesis: Genesis | None = None) -> RunRecord:
     is_present = run is not None and run.present
     while True:
         stored = None if genesis is None else _stored(home, genesis)
-        has_result = has_begun and files.result.exists()
-        if genesis is None or stored is None:
-            return inferred_record(files, genesis, has_result=has_result, is_present=is_present)
+        ended = _of_result(files, genesis) if has_begun else None
+        if genesis is None:
+            return ended or RunRecord()
+        if stored is None:
+            from p2pnode.monitoring.run_warnings import networks_of
+
+            networks = frozenset(networks_of(files, genesis))
+            return ended or RunRecord.model_validate(logged_state(files.log, networks, is_present=is_present))
         found = stored
-        if stored.result_steps != (genesis.training.steps if has_result else None):
-            # The run has got more steps, an earlier release has run it since, or a crash came between the two files.
-            found = inferred_record(files, genesis, has_result=has_result, is_present=is_present)
+        if stored.result_steps != (None if ended is None else ended.result_steps):
+            # The run has got more steps, or a crash came between the two files.
+            found = ended or (_of_lock(home) if is_present else RunRecord())
             found = found.model_copy(update={"script": stored.script, "script_due": stored.script_due})
         found = _with_deaths(found, home, may_run=is_present or _is_given(home, genesis))
         # A process may have recorded its end, and released its lock, since the record was read.
@@ -90,13 +96,27 @@ def write_record(home: Home, genesis: Genesis, **changes: Unpack[Changes]) -> Ru
         shortened = {name: _shortened(text) for name, text in changes.items() if isinstance(text, str)}
         record = before.model_copy(update={"since": since or time.time(), **changes, **shortened})
         if record != _stored(home, genesis):
-            text = dump_json({"version": STATE.version, **record.model_dump()}, indent=2)
-            write(home, home.state_of(genesis), text + "\n")
+            _store(home, genesis, record)
         return record
 
 
+def write_missing_records(home: Home) -> None:
+    """Stores the state that `read_record` infers for each run without a record, while the log still tells it.
+
+    The caller holds the home's lock. It is safe to repeat the call, also after a crash. It raises as `write_record`.
+    """
+    with _writing:
+        for run in Runs(home).all:
+            if not run.entry.deleted and run.genesis is not None and not home.state_of(run.genesis).exists():
+                _store(home, run.genesis, read_record(run.files, run.genesis))
+
+
+def _store(home: Home, genesis: Genesis, record: RunRecord) -> None:
+    write(home, home.state_of(genesis), dump_json({"version": STATE.version, **record.model_dump()}, indent=2) + "\n")
+
+
 def _stored(home: Home, genesis: Genesis) -> RunRecord | None:
-    """Returns None if the file is missing or damaged. The home then counts as one of an earlier release."""
+    """Returns None if the file is missing or damaged."""
     path = home.state_of(genesis)
     try:
         return check(RunRecord, STATE.content(read_json(path, RECORD_FILE_BYTES_MAX, "", ""), path), path)
@@ -104,6 +124,21 @@ def _stored(home: Home, genesis: Genesis) -> RunRecord | None:
         raise
     except ConfigError:
         return None
+
+
+def _of_result(files: Home, genesis: Genesis | None) -> RunRecord | None:
+    """Returns the record that a run's result implies, or None if the run has no result."""
+    with suppress(OSError):
+        since, cause = files.result.stat().st_mtime, str(about(files.result).get("failure") or "") or None
+        steps = 0 if genesis is None else genesis.training.steps
+        return RunRecord(state="failed" if cause else "finished", since=since, cause=cause, result_steps=steps)
+    return None
+
+
+def _of_lock(home: Home) -> RunRecord:
+    """Returns the record of an unfinished present run, which is running if a process holds the home's lock."""
+    process = home.lock_owner_pid() or ""
+    return RunRecord(state="running", process=int(process)) if process.isdecimal() else RunRecord()
 
 
 def _is_given(home: Home, genesis: Genesis) -> bool:

@@ -53,14 +53,10 @@ def about(file: Path) -> dict[str, Any]:
     return {}
 
 
-def as_hash(value: object) -> str | None:
-    """Return `value` if it is a hash of 64 lower-case hexadecimal digits, and else None."""
-    return value if isinstance(value, str) and _HASH.fullmatch(value) else None
-
-
 def network_of(file: Path) -> str | None:
     """Return the hexadecimal hash of the network that a safetensors or JSON file names, or None if it names none."""
-    return as_hash(about(file).get("network"))
+    network = about(file).get("network")
+    return network if isinstance(network, str) and _HASH.fullmatch(network) else None
 
 
 def step_of(file: Path) -> int | None:

@@ -14,9 +14,10 @@ from pathlib import Path
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import RUN_FILES, Home, RunHome
 from p2pnode.errors import ConfigError
-from p2pnode.storage.homes.old_homes import find_runs, genesis_files
-from p2pnode.storage.homes.run_files import NAMES, files_in, genesis_in, network_of
+from p2pnode.legacy.homes import Lineage, Readers, genesis_files, index_of
+from p2pnode.storage.homes.run_files import NAMES, about, files_in, genesis_in, network_of
 from p2pnode.storage.homes.run_index import Entry, Index
+from p2pnode.storage.signer import signed_networks
 
 
 @dataclass(frozen=True)
@@ -58,7 +59,7 @@ class Run:
 
     @cached_property
     def _found_genesis(self) -> tuple[Path, Genesis | None]:
-        for file in (self.kept.genesis, *genesis_files(self.home)):
+        for file in (self.kept.genesis, *genesis_files(self.home.path)):
             if (genesis := genesis_in(file)) is not None and self.entry.is_of(genesis):
                 return file, genesis
         return self.kept.genesis, None
@@ -109,7 +110,7 @@ class Runs:
     def __init__(self, home: Home) -> None:
         self.home = home
         at_top, index = files_in(home.path), Index.load(home)
-        self.index = index = find_runs(home, index) if index is None or _outdated(index, home, at_top) else index
+        self.index = index = _rebuilt(home, index) if index is None or _outdated(index, home, at_top) else index
         self.all = [
             Run(
                 home,
@@ -214,11 +215,38 @@ class Runs:
 
 
 def _outdated(index: Index, home: Home, at_top: list[Path]) -> bool:
-    """Return whether the top of the home has run files that the index does not account for.
-
-    That happens if an earlier release, which does not update the index, has run in the home.
-    """
+    """Return whether the top of the home has run files that the index does not account for."""
     numbers = {index.strays.get(str(name), index.present) for name in at_top}
     owner = index.strays.get(str(NAMES.checkpoint), index.present)
     networks = [entry.network for entry in index.runs if entry.number == owner]
     return None in numbers or network_of(home.checkpoint) not in (None, *networks)
+
+
+def _rebuilt(home: Home, outdated: Index | None) -> Index:
+    """Return the index that the home's files imply. The runs of an outdated index keep their numbers."""
+    known = [entry.model_dump() for entry in (_entries_of_folders(home) if outdated is None else outdated.runs)]
+    signed = [network.hex() for network in signed_networks(home.journal)]
+    return Index.model_validate(index_of(home.path, known, signed, Readers(files_in, about, _lineage_in)))
+
+
+def _entries_of_folders(home: Home) -> list[Entry]:
+    """Rebuild the entries of a lost index of runs from the folders `runs/NUMBER`, and return them sorted by number.
+
+    A folder without a genesis, a checkpoint, a model or a result counts as that of a deleted run.
+    """
+    entries = []
+    for folder in home.runs.glob("[1-9]*"):
+        if folder.name.isascii() and folder.name.isdecimal():
+            kept = Home(folder)
+            genesis = genesis_in(kept.genesis)
+            network = genesis.first_network.hex() if genesis else network_of(kept.checkpoint) or network_of(kept.model)
+            deleted = network is None and not any(file.exists() for file in (kept.checkpoint, kept.model, kept.result))
+            entries.append(Entry(number=int(folder.name), network=network, deleted=deleted))
+    return sorted(entries, key=lambda entry: entry.number)
+
+
+def _lineage_in(file: Path) -> Lineage | None:
+    if (genesis := genesis_in(file)) is None:
+        return None
+    previous = None if genesis.previous is None else genesis.previous.network
+    return Lineage(genesis.first_network.hex(), genesis.network.hex(), previous, genesis.training.steps)

@@ -2,8 +2,11 @@
 
 import json
 import random
+from contextlib import suppress
 
 from p2pnode.cli.failures import failure_of
+from p2pnode.errors import ConfigError
+from p2pnode.node.endings.attempt import Attempt
 from p2pnode.node.endings.record import read_record
 from p2pnode.storage.homes.run_changes import take_up
 from tests.loopback import found_network
@@ -42,3 +45,16 @@ def test_log_that_has_lost_its_start_is_of_the_present_run(tmp_path):
     assert failure_of(home) == "the cause"
     genesis.model_copy(update={"seed": genesis.seed + 1}).save(home.genesis)
     assert failure_of(home) is None
+
+
+def test_logged_failure_outlasts_a_refused_start_and_the_log(tmp_path):
+    genesis, [home] = found_network(tmp_path, 1)
+    take_up(home, genesis)
+    write_log(home, [error("failed", "the cause")])
+    home.log.rename(f"{home.log}.1")
+    home.log.write_text('{"event": "halted", "level": "error", "rea')
+    with suppress(ConfigError), home.lock(), Attempt(home):
+        raise ConfigError("no data", code="test.refused")
+    write_log(home, [{"event": "node starts", "network": "another"}])
+    record = read_record(home)
+    assert (record.state, record.cause, record.refusal) == ("failed", "the cause", "no data")
