@@ -14,10 +14,11 @@ from benchmarks.attacks import worst_cases
 from benchmarks.headline import byzfl_attacks, cifar
 from benchmarks.headline import table as headline
 from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, UNDEFENDED
-from benchmarks.quality.attacked import FORMER, MASKED, Grid
+from benchmarks.quality.attacked import MASKED, Grid
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.network import LOCAL_STEPS
-from benchmarks.quality.results import FORMER_RULES, MEASURED, Result, Results, Run
+from benchmarks.quality.results import MEASURED, Result, Results, Run
+from p2pnode.aggregation.registry import ROTATED
 from p2pnode.testbed.experiments.grid import NO_ATTACK
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -40,25 +41,25 @@ class _Column(NamedTuple):
     """A run as `scripts/bench quality-under-attack` names it. A network alone stands for its worst attack.
 
     Args:
-        is_former: the network lacks the account of work, and under masks the cap on growth.
+        rule: it replaces the recipe's default.
         rounds: by default, the shortest runs that are stored with all seeds, which have the workload's own steps.
     """
 
     run: str
     recipe: str = "consensus"
     f: int = 1
-    is_former: bool = False
+    rule: str | None = None
     rounds: int | None = None
 
 
 @cache
-def _stored(file: Path, rule: str | None, revision: int | None) -> tuple[Results, dict[Grid, list[str]]]:
+def _stored(file: Path, rule: str | None) -> tuple[Results, dict[Grid, list[str]]]:
     known = Results(file, read_only=True)
-    return known, worst_cases.stored_grids(known, rule, revision)
+    return known, worst_cases.stored_grids(known, rule)
 
 
 def _row(file: Path, workload: str, column: _Column) -> worst_cases.Row:
-    known, grids = _stored(file, *(FORMER[column.recipe] if column.is_former else (None, None)))
+    known, grids = _stored(file, column.rule)
     for grid in sorted(grids, key=lambda one: one.rounds):
         wanted = workload, column.recipe, column.f, column.rounds or grid.rounds, LOCAL_STEPS
         if (grid.workload, grid.recipe, grid.f, grid.rounds, grid.local_steps) == wanted:
@@ -132,7 +133,6 @@ def _resnet() -> str:
 
     def cells(run: Run, result: Result) -> list[str]:
         name = "all honest" if run.column == NO_ATTACK else f"`{run.column}`"
-        name += f", with the former rule `{run.rule}`" * (run.rule == FORMER_RULES[cifar.RECIPE])
         name += f", with `--lr-cooldown {cifar.COOLDOWN}`" * (run.workload == cifar.COOLED)
         curve = {steps // LOCAL_STEPS: f"{100 * score:.0f} %" for steps, score in result.curve or ()}
         return [name, *(curve[one] for one in rounds), f"{100 * result.score:.1f} % ({result.loss:.2f})"]
@@ -162,11 +162,10 @@ TABLES: dict[str, Callable[[], str]] = {
             "`consensus`, attacker absent": _Column("absent"),
             "`consensus`": _Column("default"),
             "`consensus`, after 5,000 rounds": _Column("default", rounds=5000),
-            "with the former rule `sized-huber-mean`": _Column("default", is_former=True),
             "with secure aggregation": _Column("default", MASKED),
             "`trimmed`": _Column("default", "trimmed"),
-            "with the former rule `rotated-trimmed-mean`": _Column("default", "trimmed", is_former=True),
-            "undefended": _Column("undefended", is_former=True),
+            "with `rotated-trimmed-mean`, as under slices": _Column("default", "trimmed", rule=ROTATED),
+            "undefended": _Column("undefended"),
         },
     ),
     "long runs with two attackers": partial(

@@ -26,7 +26,7 @@ from p2pnode.config.settings import split_address
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import WireError
 from p2pnode.monitoring.usage import Usage
-from p2pnode.network import codec, compression
+from p2pnode.network import codec
 from p2pnode.network.codec import (
     Described,
     Done,
@@ -39,11 +39,9 @@ from p2pnode.network.codec import (
     encode,
     encode_evidence,
 )
-from p2pnode.network.health import stalls
 from p2pnode.network.mesh import Mesh
 from p2pnode.network.rate_limits import allowance
 from p2pnode.network.tls import client_context, server_context
-from p2pnode.network.versions import WIRE_VERSIONS, WireVersions
 from p2pnode.protocols.change import (
     Approval,
     Carried,
@@ -111,7 +109,6 @@ IDENTITIES = [NodeKey.of_seed(bytes([seed]) * 32) for seed in (0, 1)]
 VERIFIER = SignatureVerifier([one.public_key for one in IDENTITIES])
 VECTOR = np.array([1.0, -2.0, 0.5], dtype="<f4")
 SLOT = Slot(7)
-VERSIONS = ("wire version", "tags of its new messages")
 LIMITS = ("constant in `p2pnode`", "value", "limits")
 SOME = b"Z" * 64
 CARRIED, CHANGE = Carried(b"{}", ((PeerId(1), SOME),)), Change(b"{}", 7)
@@ -225,24 +222,6 @@ def test_every_message_has_the_encoding_and_tag_of_the_page(name):
     tags = {cells[1].strip("`"): int(cells[0]) for cells in rows("tag", "message", "fields after the tag", "sent")}
     assert tags[name] == example(name)[1]
     assert len(tags) == len(get_args(WireMessage))
-
-
-def test_page_lists_the_messages_of_each_wire_version():
-    tags = {}
-    for kind, version in codec.ADDED_IN.items():
-        tags.setdefault(version, []).append(codec._TAGS[kind])
-    listed = [(int(version), *map(int, re.findall(r"\d+", text))) for version, text in rows(*VERSIONS)]
-    assert [row for row in listed if row[1:]] == [
-        (version, *sorted({min(those), max(those)})) for version, those in tags.items()
-    ]
-    assert {row[0] for row in listed} == {
-        *tags,
-        compression.WIRE_VERSION,
-        stalls.WIRE_VERSION,
-        codec.MASKS_WIRE_VERSION,
-        codec.BEGIN_WIRE_VERSION,
-    }
-    assert WireVersions(listed[0][0], listed[-1][0]) == WIRE_VERSIONS
 
 
 def test_frame_vector_and_evidence_file_are_those_of_the_page():

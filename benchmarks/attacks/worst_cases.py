@@ -55,13 +55,12 @@ def worst_cases(
     results: Annotated[Path, typer.Option(help="A file of `quality-under-attack --results`.")] = LONG_RUNS,
     seed: Annotated[list[int] | None, typer.Option(min=0, help="Default: 5, 6 and 7.")] = None,
     rule: Annotated[str | None, typer.Option(help="Show this rule in place of today's default.")] = None,
-    revision: Annotated[int | None, typer.Option(min=1, help="Show this revision in place of today's.")] = None,
     worst: Annotated[int, typer.Option(min=1, help="Show so many attacks on each network.")] = 1,
     as_json: AsJson = False,
 ) -> None:
     """The worst attacks in stored runs, beside one site alone, the attacker's absence and no defence."""
     known, seeds = Results(results, read_only=True), seed or SEEDS
-    grids = stored_grids(known, rule, revision)
+    grids = stored_grids(known, rule)
     found = [row for grid, names in grids.items() for row in rows_of(known, grid, names, seeds, worst)]
     if not found:
         raise ConfigError(
@@ -71,13 +70,13 @@ def worst_cases(
     report(found, as_json, f"Means of the seeds {', '.join(map(str, seeds))}")
 
 
-def stored_grids(known: Results, rule: str | None = None, revision: int | None = None) -> dict[Grid, list[str]]:
+def stored_grids(known: Results, rule: str | None = None) -> dict[Grid, list[str]]:
     """Returns the names of the stored runs of each grid's networks. Those of other rules and revisions are left out."""
     grids = defaultdict[Grid, set[str]](set)
     for run in known:
         if run.steps and run.local_steps and (parts := _COLUMN.fullmatch(run.column)):
             recipe, f, name = parts.groups("consensus")
-            grid = Grid(run.workload, recipe, int(f), run.steps // run.local_steps, run.local_steps, rule, revision)
+            grid = Grid(run.workload, recipe, int(f), run.steps // run.local_steps, run.local_steps, rule)
             if grid.run(name, run.seed) == run:
                 grids[grid].add(name)
     return {grid: sorted(names) for grid, names in grids.items()}

@@ -8,7 +8,6 @@ import numpy as np
 import typer
 
 from benchmarks.app import AsJson, app, report, tracked
-from p2pnode.config.consensus import NEWTON_REVISION
 
 if TYPE_CHECKING:
     from benchmarks.estimates.lies import Outcome
@@ -69,25 +68,23 @@ def worst_table(
     studies: Annotated[int, typer.Option(min=1, help="The kinds of regression take turns.")] = 500,
     first: Annotated[int, typer.Option(min=0, help="Seed of the first study.")] = 10_000,
     tries: Annotated[int, typer.Option(min=2, help="Lies against each study.")] = 6,
-    revision: Annotated[int, typer.Option(min=5, max=NEWTON_REVISION, help="Of the genesis.")] = NEWTON_REVISION,
     masks: Annotated[bool, typer.Option(help="Fit under secure aggregation, where a lie in sums is a matrix.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Search the rows or sums with which one member reverses a clear effect, or leaves a safe interval."""
-    found = [examine(seed, tries, revision, masks=masks) for seed in tracked(range(first, first + studies))]
+    found = [examine(seed, tries, masks=masks) for seed in tracked(range(first, first + studies))]
     report(_rows(found), as_json, "One liar among unlike sites, with f = 1")
 
 
-def examine(seed: int, tries: int, revision: int = NEWTON_REVISION, *, masks: bool = False) -> Finding:
+def examine(seed: int, tries: int, *, masks: bool = False) -> Finding:
     from benchmarks.estimates.in_process import scaler_of
     from benchmarks.estimates.lies import Network, search
     from benchmarks.estimates.unlike_sites import Effects, draw
 
-    study, network = draw(seed, 5 if masks else 4), Network(revision, masks)
+    study, network = draw(seed, 5 if masks else 4), Network(masks)
     outcomes, pooled = [*search(study, network, seed, tries)], Effects.of(study.table, scaler_of(study.table))
     calm, _, rounds = network.fit(study.table)
-    # The intervals are the same in every revision.
-    intervals = _of_intervals(study, outcomes, seed) if revision == NEWTON_REVISION and not masks else Intervals()
+    intervals = Intervals() if masks else _of_intervals(study, outcomes, seed)
     reverses, marks = any(one.reverses for one in outcomes), any(one.marks for one in outcomes)
     farthest = max(one.displacement for one in outcomes)
     distance = float(np.abs((calm - pooled.values) / pooled.errors).max())

@@ -113,16 +113,15 @@ class Model(NamedTuple):
 
 @dataclass(frozen=True)
 class Network:
-    """A network with f = 1, whose genesis has this revision, with or without masks."""
+    """A network with f = 1, with or without masks."""
 
-    revision: int
     masks: bool = False
 
     def fit(self, table: Table, lie: Lie | None = None, sign: float = 0.0) -> Model:
         """Returns the defended model. `sign` is that of the effect under attack."""
         scaler = scaler_of(table, f=1)
         sites = [site.without_blur() if self.masks else site for site in site_models(table, scaler)]
-        rounds = (MaskedRounds if self.masks else PlainRounds)(table.schema, sites, 1, self.revision)
+        rounds = (MaskedRounds if self.masks else PlainRounds)(table.schema, sites, 1)
         if lie is None or not lie.in_sums:
             rounds.run()
         else:

@@ -15,7 +15,7 @@ from benchmarks.app import AsJson, app, report, run_p2pnode, tracked
 from benchmarks.attacks.packed import unpacked
 from benchmarks.headline.networks import ABSENT, SEEDS, F, Setting
 from benchmarks.quality.network import LOCAL_STEPS, for_scripts, require_complete
-from benchmarks.quality.results import FORMER_RULES, MEASURED, Result, Results, Run
+from benchmarks.quality.results import MEASURED, Result, Results, Run
 from benchmarks.quality.workloads import SITES
 from p2pnode.config.site.home import Home
 from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED, STEADY
@@ -67,11 +67,11 @@ def cifar(
     ] = Path("cifar.jsonl"),
     as_json: AsJson = False,
 ) -> None:
-    """Five real nodes of consensus on CIFAR-10: all honest, and under the worst steady attack with two rules.
+    """Five real nodes of consensus on CIFAR-10: all honest, and under the worst steady attack.
 
-    It prints our stored runs. With --data-dir, it trains again, which takes two cores about four hours.
-    The small network of the task cifar10 chooses the attack, against today's rule. That rule's two runs are repeated
-    with a cooldown of the learning rate.
+    It prints our stored runs. With --data-dir, it trains again, which takes two cores about three hours.
+    The small network of the task cifar10 chooses the attack. Both runs are repeated with a cooldown of the learning
+    rate.
     """
     known = Results(STORED, read_only=True) if data_dir is None else Results(results)
     if data_dir is not None:
@@ -103,12 +103,11 @@ def _worst_attacks(known: Results) -> list[str]:
 def runs(known: Results) -> list[Run]:
     """Returns the runs of real nodes. Their attack is the worst of those that `known` has for the small model."""
 
-    def run(model: str, column: str, rule: str | None = None) -> Run:
-        return Run(model, SEED, column, *rule_and_revision(RECIPE, rule), ROUNDS * LOCAL_STEPS, LOCAL_STEPS)
+    def run(model: str, column: str) -> Run:
+        return Run(model, SEED, column, *rule_and_revision(RECIPE), ROUNDS * LOCAL_STEPS, LOCAL_STEPS)
 
     attack = _worst_attacks(known)[0]
-    constant_rate = run(LARGE, NO_ATTACK), run(LARGE, attack), run(LARGE, attack, FORMER_RULES[RECIPE])
-    return [*constant_rate, run(COOLED, NO_ATTACK), run(COOLED, attack)]
+    return [run(model, column) for model in (LARGE, COOLED) for column in (NO_ATTACK, attack)]
 
 
 def rows(known: Results) -> Iterator[Row]:

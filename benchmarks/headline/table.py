@@ -24,7 +24,6 @@ class Row:
         worst_seed, on_real_nodes: These are under the same attack.
         reached: On real nodes, the attack took part in at least this percentage of a run's aggregations.
         real_all_honest, real_false_labels: Real nodes repeat these two cells on the first seed alone.
-        longer_run, longer_attack: These are always None. Programs may read them, since `--json` has offered them.
     """
 
     network: str
@@ -43,8 +42,6 @@ class Row:
     attack: str | None = None
     real_all_honest: float | None = None
     real_false_labels: float | None = None
-    longer_run: None = None
-    longer_attack: None = None
 
 
 def rows(known: Results) -> Iterator[Row]:

@@ -19,10 +19,9 @@ from benchmarks.quality.gap import CENTRAL, SEEDS
 from benchmarks.quality.lockstep import Settings, attacked_model, resolved_recipe
 from benchmarks.quality.long_workloads import LONG_WORKLOADS, SCHEDULES
 from benchmarks.quality.network import LOCAL_STEPS, together
-from benchmarks.quality.results import FORMER_RULES, Result, Results, Run
+from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS, Workload
 from p2pnode.cli.options import names, one_of
-from p2pnode.config.consensus import DESCENT_REVISION, REVISION
 from p2pnode.config.settings.differences import shortest_codec
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL
@@ -33,16 +32,10 @@ from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.experiments.provenance import rule_and_revision
 
 MASKED = "masked"
-"""This table is of `consensus` with secure aggregation. Its former network has no tensor sizes, and cuts no spikes."""
+"""This table is of `consensus` with secure aggregation."""
 
 NODES = {"consensus": {1: 5, 2: 7}, MASKED: {1: 5, 2: 7}, "trimmed": {1: 5, 2: 9}}
 """The number of sites for each recipe and number of attackers."""
-
-FORMER_RULE = "remembering-huber-mean"
-"""The rule that ignores the gradient sizes."""
-
-FORMER = {recipe: (rule, None) for recipe, rule in FORMER_RULES.items()} | {MASKED: (None, 7)}
-"""The rule and the revision of each table's network without the account of work, or without the cap on growth."""
 
 REAL = "real"
 """Real nodes repeat the default network under its worst attack."""
@@ -50,7 +43,7 @@ REAL = "real"
 CHAINED = "chained"
 """This network of `trimmed` has the codec of a large model. It meets the attacks that are found for the others."""
 
-SEARCHED = "unweighted", "former", "default"
+SEARCHED = "unweighted", "default"
 COLUMNS = "undefended", "absent", *SEARCHED, CHAINED, "calm"
 
 NETWORKS: dict[str, dict[str, tuple[str, str | None]]] = {
@@ -58,20 +51,17 @@ NETWORKS: dict[str, dict[str, tuple[str, str | None]]] = {
         "undefended": ("consensus", "mean"),
         "absent": ("consensus", None),
         "unweighted": ("consensus", None),
-        "former": ("consensus", FORMER_RULE),
         "default": ("consensus", None),
     },
     MASKED: {
         "undefended": ("consensus", "mean"),
         "absent": ("consensus", None),
-        "former": ("consensus", None),
         "default": ("consensus", None),
     },
     "trimmed": {
         "undefended": ("dsgd", None),
         "absent": ("dsgd", None),
         "dsgd": ("dsgd", None),
-        "former": ("trimmed", "trimmed-mean"),
         "default": ("trimmed", None),
         CHAINED: ("trimmed", None),
     },
@@ -94,9 +84,9 @@ class Row:
     Args:
         undefended: The rule is the plain mean. A share below `RUINED` is shown as that.
         absent: The honest sites form the network alone. Only in `consensus` are they enough for an f above 0.
-        unweighted, former, default: This is the mean over the seeds under the network's worst attack, which the next
-            field names. The first network lacks gradient weighting, and the second has the recipe's former rule.
-        dsgd_calm, former_calm, default_calm: All sites are honest, and the gap is that of all their data.
+        unweighted, default: This is the mean over the seeds under the network's worst attack, which the next field
+            names. The first network lacks gradient weighting.
+        dsgd_calm, default_calm: All sites are honest, and the gap is that of all their data.
         chained, chained_calm: These are `default` and `default_calm` of `trimmed` with a codec.
         real: This is `default` on real nodes.
     """
@@ -107,12 +97,9 @@ class Row:
     absent: float | None
     unweighted: float | None
     unweighted_under: str | None
-    former: float | None
-    former_under: str | None
     default: float | None
     default_under: str | None
     dsgd_calm: float | None
-    former_calm: float | None
     default_calm: float | None
     chained: float | None = None
     chained_calm: float | None = None
@@ -151,9 +138,6 @@ def quality_under_attack(
         ),
     ] = "",
     rule: Annotated[str | None, typer.Option(help="It replaces the recipe's default rule.")] = None,
-    revision: Annotated[
-        int | None, typer.Option(min=1, max=REVISION, help="It replaces the revision of a new network.")
-    ] = None,
     rounds: Annotated[int | None, typer.Option(min=1, help="By default, a workload takes its own steps.")] = None,
     local_steps: Annotated[int, typer.Option(min=1, help="The optimizer steps of a round.")] = LOCAL_STEPS,
     search_rounds: Annotated[
@@ -176,14 +160,12 @@ def quality_under_attack(
         raise ConfigError(f"--seed {SEARCH_SEED}: the search chooses its attacks on it", remedy="choose another seed")
     if REAL in wanted and "default" not in wanted:
         raise ConfigError("--columns real: it repeats the worst attack on default", remedy="give default,real")
-    if REAL in wanted and revision is not None:
-        raise ConfigError("--revision: real nodes have that of a new network", remedy="leave out the column real")
     torch.set_num_threads(1)
 
     def rows() -> Iterator[Row]:
         for f, name in tracked([*product(attackers or NODES[recipe], chosen)]):
             length = rounds or max(1, training.prepare(name, data_dir, SEARCH_SEED)[0].steps // local_steps)
-            grid = Grid(name, recipe, f, length, local_steps, rule, revision)
+            grid = Grid(name, recipe, f, length, local_steps, rule)
             yield _Measurement(grid, data_dir, known, budget, search_rounds).row(seed or SEEDS, wanted, listed)
 
     report(rows(), as_json, "Percent of the gap closed under attack")
@@ -222,7 +204,7 @@ class Grid:
     """Names and trains the runs of one workload with f attackers. A run's name has its network, and then its attacks.
 
     Args:
-        rule, revision: They replace the defaults of the table's recipe. The undefended network keeps its own.
+        rule: It replaces the default of the table's recipe. The undefended network keeps its own.
     """
 
     workload: str
@@ -231,7 +213,6 @@ class Grid:
     rounds: int
     local_steps: int = LOCAL_STEPS
     rule: str | None = None
-    revision: int | None = None
 
     @property
     def n(self) -> int:
@@ -248,7 +229,7 @@ class Grid:
         return run._replace(
             column=f"{self.recipe}, {run.column}" if masks or self.recipe == "trimmed" else run.column,
             rule=rule,
-            revision=DESCENT_REVISION if masks and not self._weighs(network) else self._revision(network) or revision,
+            revision=revision,
             local_steps=self.local_steps,
         )
 
@@ -271,7 +252,7 @@ class Grid:
             rotates=is_trimmed,
             states_sizes=self._weighs(network) and not is_sgd,
             runs=runs,
-            judges_work=resolved_recipe(work, self.f, weighs=True, **self._settings(network)).judges_work,
+            judges_work=resolved_recipe(work, self.f, **self._settings(network)).judges_work,
         )
 
     def train(self, name: str, data: Path, seed: int) -> Result:
@@ -305,21 +286,17 @@ class Grid:
             masks=self._masks(network),
             codec=shortest_codec(self.f) if network == CHAINED else None,
             local_steps=self.local_steps,
-            revision=self._revision(network),
         )
 
     def _recipe_and_rule(self, network: str) -> tuple[str, str | None]:
         recipe, rule = NETWORKS[self.recipe]["default" if network == REAL else network]
         return recipe, rule if recipe == "dsgd" else rule or self.rule
 
-    def _revision(self, network: str) -> int | None:
-        return None if network == "undefended" else self.revision
-
     def _masks(self, network: str) -> bool:
         return self.recipe == MASKED and network != "undefended"
 
     def _weighs(self, network: str) -> bool:
-        return self.recipe != "trimmed" and network != ("former" if self.recipe == MASKED else "unweighted")
+        return self.recipe != "trimmed" and network != "unweighted"
 
 
 def percent_closed(results: Sequence[Result], alone: Sequence[Result], pooled: Sequence[Result]) -> float:
@@ -346,7 +323,7 @@ class _Measurement:
         # A search is partly luck. So each network also meets the attacks that were found for the others.
         found = listed or [one for network in SEARCHED if network in columns for one in self._finalists(network)]
         search = None if listed else f"budget {self.budget}, {self.search_rounds or grid.rounds} rounds"
-        unweighted, former, default, chained = (
+        unweighted, default, chained = (
             min((self._closes(f"{network} {one}", seeds, search), one) for one in found)
             if found and network in columns
             else (None, None)
@@ -356,10 +333,10 @@ class _Measurement:
         undefended = min((self._closes(name, seeds) for name in controls), default=None)
         calm = (
             self._closes(f"{network} {CALM}", seeds) if CALM in columns and network in networks else None
-            for network in ("dsgd", "former", "default")
+            for network in ("dsgd", "default")
         )
         return replace(
-            Row(grid.workload, grid.f, undefended, absent, *unweighted, *former, *default, *calm),
+            Row(grid.workload, grid.f, undefended, absent, *unweighted, *default, *calm),
             chained=chained[0],
             chained_calm=self._closes(f"{CHAINED} {CALM}", seeds) if {CHAINED, CALM} <= columns else None,
             real=self._closes(f"{REAL} {default[1]}", seeds) if REAL in columns else None,

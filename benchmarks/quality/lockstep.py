@@ -12,7 +12,6 @@ from benchmarks.quality.attackers import attackers_site
 from benchmarks.quality.members import USUAL, Habits, Members
 from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.workloads import Workload
-from p2pnode.config.consensus import DESCENT_REVISION
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.settings.defaults import SMALL_MODEL
@@ -39,32 +38,27 @@ class Settings(TypedDict, total=False):
     masks: bool
     codec: str | None
     local_steps: int
-    revision: int | None
 
 
 def resolved_recipe(
     work: Workload,
     f: int,
     *,
-    weighs: bool,
     recipe: str = "consensus",
     rule: str | None = None,
     masks: bool = False,
     codec: str | None = None,
     local_steps: int = LOCAL_STEPS,
-    revision: int | None = None,
 ) -> Recipe:
-    """Returns the recipe of a run with all its defaults, such as the rule and the revision.
+    """Returns the recipe of a run with all its defaults, such as the rule.
 
-    The recipe is `consensus`, `trimmed` or `dsgd`, which tolerates no attacker. Only `consensus` has gradient
-    weighting. With `masks`, `weighs` stands for `--tensor-sizes` and the cut of spikes. Without a `codec`, `trimmed`
-    and small models send float32.
+    The recipe is `consensus`, `trimmed` or `dsgd`, which tolerates no attacker. Without a `codec`, `trimmed` and small
+    models send float32.
     """
     length = sum(one.numel() for one in work.model().parameters() if one.requires_grad)
     if codec is None and recipe == "consensus" and not masks and length <= SMALL_MODEL:
         codec = "float32"
     settings = RecipeSettings(name=recipe, rule=rule, codec=codec, local_steps=local_steps, secure_aggregation=masks)
-    settings = settings.model_copy(update={"revision": DESCENT_REVISION if masks and not weighs else revision})
     return settings.for_new_network().recipe(_committee(work, f, recipe))
 
 
@@ -102,12 +96,13 @@ def attacked_model(
 ) -> nn.Module:
     """Returns the model of a network whose last f sites run these attacks. Without attacks, all sites are honest.
 
-    Honest sites may have their `own` habits.
+    Honest sites may have their `own` habits. Only `consensus` `weighs` its updates by gradient sizes, and under masks
+    that stands for `--tensor-sizes`.
 
     Raises:
         NonFinite: The training diverges.
     """
-    recipe = resolved_recipe(work, f, weighs=weighs, **settings)
+    recipe = resolved_recipe(work, f, **settings)
     committee, rounds = _committee(work, f, recipe.name), work.steps // recipe.local_steps
     colluders = Colluders(attacks, f if attacks else 0, committee, recipe.exchanges[0].rule, rounds, seed)
     masks, reads_sizes = bool(recipe.collusion), weighs and recipe.consensus is not None

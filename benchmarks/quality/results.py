@@ -9,8 +9,6 @@ from typing import Any, NamedTuple
 
 from pydantic import ConfigDict, TypeAdapter
 
-from p2pnode.aggregation.registry import ROTATED
-from p2pnode.config.consensus import SIZED_RULE
 from p2pnode.errors import ConfigError
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -18,16 +16,13 @@ ROOT = Path(__file__).resolve().parents[2]
 MEASURED = ROOT / "benchmarks" / "measured"
 """The tables of the README and the manual are made from the runs in this folder."""
 
-FORMER_RULES = {"consensus": SIZED_RULE, "trimmed": ROTATED}
-"""These rules lack the account of work. The stored searches of the short workloads attacked them."""
-
 
 class Run(NamedTuple):
     """The settings of a run. A result serves only a run that is equal in every field.
 
     Args:
-        rule, revision: They are those that ran, also if the column stands for a default. Earlier releases stored
-            neither, so their results serve no network of today. A training without a network has none.
+        rule, revision: They are those that ran, also if the column stands for a default. A training without a
+            network has none.
         steps, local_steps: A site takes so many optimizer steps in the whole run, and in each round.
     """
 

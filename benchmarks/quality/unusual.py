@@ -17,7 +17,6 @@ from benchmarks.quality.data import LAYOUT, Samples
 from benchmarks.quality.gap import SEEDS
 from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.members import USUAL, Habits
-from benchmarks.quality.results import FORMER_RULES
 from benchmarks.quality.workloads import SGD, SITES, Workload
 from p2pnode.cli.options import names, one_of
 from p2pnode.testbed.experiments.provenance import rule_and_revision
@@ -101,19 +100,15 @@ class Row:
     """Each figure is the accuracy in percent on the unusual site's own classes, as a mean over the seeds.
 
     Args:
-        former, default: All sites are honest. The first network has the recipe's rule in `FORMER_RULES`.
-        former_longer, default_longer: The same after four times the steps.
-        former_framed, default_framed: The last site runs the attack in `framed_by`. Of the `FRAMES`, it is the one
-            under which the default rule loses most against the former one.
+        default: All sites are honest.
+        default_longer: The same after four times the steps.
+        default_framed: The last site runs the attack in `framed_by`, which is the worst of the `FRAMES`.
         rule, revision: These are the default.
     """
 
     site: str
-    former: float
     default: float
-    former_longer: float
     default_longer: float
-    former_framed: float
     default_framed: float
     framed_by: str
     rule: str
@@ -130,24 +125,21 @@ def unusual_sites(
 ) -> None:
     """What the default rule costs one unusual honest site among five. The sites run in one process."""
     chosen = [one_of("cases", name, CASES) for name in names(cases)]
-    recipe = one_of("recipe", recipe, FORMER_RULES)
+    recipe = one_of("recipe", recipe, ("consensus", "trimmed"))
     torch.set_num_threads(1)
     rows = (_row(name, data_dir, seed or SEEDS, recipe) for name in tracked(chosen))
     report(rows, as_json, "The site's own accuracy")
 
 
 def _row(case: str, data: Path, seeds: Sequence[int], recipe: str) -> Row:
-    (make, habits), former_rule = CASES[case], FORMER_RULES[recipe]
+    make, habits = CASES[case]
     works = {seed: _with_own_test(make(data, seed)) for seed in seeds}
     score = partial(attacked_score, recipe=recipe, weighs=recipe == "consensus", first=habits)
 
-    def accuracy(rule: str | None, *attacks: str, times: int = 1) -> float:
+    def accuracy(*attacks: str, times: int = 1) -> float:
         return 100 * fmean(
-            score(replace(work, steps=times * work.steps), seed, 1, attacks, rule=rule) for seed, work in works.items()
+            score(replace(work, steps=times * work.steps), seed, 1, attacks) for seed, work in works.items()
         )
 
-    calm = (accuracy(rule, times=times) for times in (1, 4) for rule in (former_rule, None))
-    former, default, former_longer, default_longer = calm
-    framed = [(accuracy(former_rule, attack), accuracy(None, attack), attack) for attack in FRAMES]
-    worst = max(framed, key=lambda one: one[0] - one[1])
-    return Row(case, former, default, former_longer, default_longer, *worst, *rule_and_revision(recipe))
+    worst = min((accuracy(attack), attack) for attack in FRAMES)
+    return Row(case, accuracy(), accuracy(times=4), *worst, *rule_and_revision(recipe))

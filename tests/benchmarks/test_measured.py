@@ -14,9 +14,10 @@ from benchmarks.attacks.worst_cases import LONG_RUNS
 from benchmarks.headline.networks import ROOT, Setting
 from benchmarks.headline.table import STORED
 from benchmarks.quality import unusual
-from benchmarks.quality.attacked import FORMER, MASKED, Grid
+from benchmarks.quality.attacked import MASKED, Grid
 from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.results import MEASURED, Results
+from p2pnode.aggregation.registry import ROTATED
 from p2pnode.testbed.experiments.provenance import rule_and_revision
 from p2pnode.testbed.experiments.results import records_in
 
@@ -31,39 +32,36 @@ def short_runs():
 
 
 @pytest.mark.parametrize(
-    ("recipe", "f", "name", "seed", "tolerance"),
+    ("recipe", "rule", "name", "seed", "tolerance"),
     [
-        ("consensus", 1, "alone", 7, 0.01),
-        ("consensus", 1, "pooled", 7, 0.01),
-        ("consensus", 1, "undefended ipm=10,sizes-zero", 7, 0.01),
-        ("consensus", 1, "former climb", 7, 0.01),
-        ("consensus", 1, "default huge", 0, 0.005),
-        ("consensus", 2, "default huge", 0, 0.005),
-        ("trimmed", 1, "default climb", 0, 0.01),
-        ("trimmed", 1, "former calm", 7, 0.01),
-        ("trimmed", 1, "dsgd calm", 7, 0.01),
-        # These round at random, so one other bit changes all later roundings.
-        ("trimmed", 1, "chained calm", 7, 0.04),
-        (MASKED, 1, "default climb", 7, 0.04),
+        ("consensus", None, "alone", 7, 0.01),
+        ("consensus", None, "pooled", 7, 0.01),
+        ("consensus", None, "undefended ipm=10,sizes-zero", 7, 0.01),
+        ("consensus", None, "default calm", 7, 0.01),
+        ("trimmed", None, "default calm", 7, 0.01),
+        ("trimmed", None, "dsgd calm", 7, 0.01),
+        ("trimmed", ROTATED, "default climb", 0, 0.01),
+        # This rounds at random, so one other bit changes all later roundings.
+        ("trimmed", ROTATED, "chained calm", 7, 0.04),
     ],
 )
-def test_short_run(short_runs, recipe, f, name, seed, tolerance):
-    rule, revision = FORMER[recipe]
-    grid = Grid("table", recipe, f, rounds=40, rule=rule, revision=revision)
+def test_short_run(short_runs, recipe, rule, name, seed, tolerance):
+    grid = Grid("table", recipe, 1, rounds=40, rule=rule)
     assert grid.train(name, Path(), seed).loss == pytest.approx(short_runs.get(grid.run(name, seed)).loss, tolerance)
 
 
 @pytest.mark.parametrize(
-    ("recipe", "rounds", "attack", "seed", "loss_tolerance"),
+    ("recipe", "f", "rounds", "attack", "seed", "loss_tolerance"),
     [
-        ("consensus", 600, "slow-pull", 5, 0.03),
-        ("trimmed", 100, "low-rank", 1000, 0.03),
+        ("consensus", 1, 600, "slow-pull", 5, 0.03),
+        ("consensus", 2, 100, "low-rank", 1000, 0.03),
+        ("trimmed", 1, 100, "low-rank", 1000, 0.03),
         # Masks round at random. With the arithmetic of other processors, this loss is between 0.52 and 0.58.
-        (MASKED, 600, "poisoned-fl", 5, 0.3),
+        (MASKED, 1, 600, "poisoned-fl", 5, 0.3),
     ],
 )
-def test_long_workload(recipe, rounds, attack, seed, loss_tolerance):
-    grid, name = Grid("long_adam", recipe, 1, rounds), f"default {attack}"
+def test_long_workload(recipe, f, rounds, attack, seed, loss_tolerance):
+    grid, name = Grid("long_adam", recipe, f, rounds), f"default {attack}"
     stored, repeated = Results(LONG_RUNS, read_only=True).get(grid.run(name, seed)), grid.train(name, Path(), seed)
     assert repeated.score == pytest.approx(stored.score, rel=0.03)
     assert repeated.loss == pytest.approx(stored.loss, rel=loss_tolerance)

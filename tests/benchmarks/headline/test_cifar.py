@@ -1,4 +1,4 @@
-"""The runs on CIFAR-10 have the worst steady attack, and real nodes repeat it with both rules."""
+"""The runs on CIFAR-10 have the worst steady attack, and real nodes repeat it."""
 
 import json
 
@@ -24,12 +24,11 @@ def test_real_nodes_get_the_worst_steady_attack_and_no_run_is_repeated(monkeypat
     assert [(run.workload, run.column, run.rule) for run in trained] == [
         (cifar.LARGE, "none", "judged-huber-mean"),
         (cifar.LARGE, "drift", "judged-huber-mean"),
-        (cifar.LARGE, "drift", "sized-huber-mean"),
         (cifar.COOLED, "none", "judged-huber-mean"),
         (cifar.COOLED, "drift", "judged-huber-mean"),
     ]
     assert first == second
-    assert [json.loads(line)["accuracy"] for line in first.splitlines()[-5:]] == pytest.approx([70] * 5)
+    assert [json.loads(line)["accuracy"] for line in first.splitlines()[-4:]] == pytest.approx([70] * 4)
 
 
 def test_small_model_meets_its_worst_attacks_again_at_the_lower_rate(monkeypatch, tmp_path):
@@ -56,9 +55,8 @@ def test_command_without_data_prints_the_figures_of_the_manual():
     accuracy = {}
     for row in map(json.loads, printed.splitlines()):
         accuracy.setdefault(row["model"], []).append(row["accuracy"])
-    honest, attacked, former = accuracy[cifar.LARGE]
+    honest, attacked = accuracy[cifar.LARGE]
     assert f"costs `consensus` {honest - attacked:.1f} points" in section
-    assert f"The former rule ends {honest - former:.1f} points below" in section
     honest, attacked = accuracy[cifar.COOLED]
     assert f"and {honest - attacked:.1f} if that rate cools down" in section
     others = sorted(accuracy[cifar.SMALL][1:])[cifar.REPEATED :]

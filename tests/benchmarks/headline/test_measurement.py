@@ -127,7 +127,6 @@ def test_command_without_data_prints_the_figures_of_the_readme(tmp_path):
     table = (ROOT / "README.md").read_text().split("<!-- measured: headline -->")[1].split("\n\n")[1]
     for row, line in zip(printed, table.splitlines()[2:], strict=True):
         assert row["on_real_nodes"] is None or row["reached"] > 95
-        assert {"longer_run", "longer_attack"} <= row.keys(), "an earlier release has offered these keys"
         cells = [(row[one], row[f"{one}_loss"]) for one in command.CELLS]
         figures = [(percent, loss) for percent, loss in cells if loss is not None and math.isfinite(loss)]
         for (percent, loss), shown in zip(figures, re.findall(r"(\d+) % \((.+?)\)", line), strict=True):

@@ -40,8 +40,8 @@ def trimmed_row(monkeypatch):
 
 
 def test_rotation_keeps_the_words_of_single_sites(trimmed_row):
-    row = trimmed_row("--columns=calm")
-    assert row["dsgd_calm"] > row["default_calm"] > row["former_calm"] + 10
+    row, unrotated = trimmed_row("--columns=calm"), trimmed_row("--columns=calm", "--rule=trimmed-mean")
+    assert row["dsgd_calm"] > row["default_calm"] > unrotated["default_calm"] + 10
 
 
 def test_worst_listed_attack_is_reported_and_recipes_share_no_results(trimmed_row, tmp_path):
@@ -152,8 +152,7 @@ def test_command_accepts_each_stored_attack_and_finds_its_runs(monkeypatch):
     assert any("sizes-" in attack for *_, attack in runs)
     for run, recipe, attackers, attack in runs:
         options = f"--workloads={run.workload} --rounds={run.steps // run.local_steps} --recipe={recipe or 'consensus'}"
-        options += f" --attackers={attackers} --attacks={attack}"
-        options += f" --revision={run.revision}" if recipe == "masked" else f" --rule={run.rule}"
+        options += f" --attackers={attackers} --attacks={attack} --rule={run.rule}"
         command = f"quality-under-attack --json --data-dir=. --seed=5 --seed=6 --seed=7 --columns=default {options}"
         assert json.loads(CliRunner().invoke(app, command, catch_exceptions=False).stdout)["default_under"] == attack
 
@@ -162,10 +161,10 @@ def test_command_accepts_each_stored_attack_and_finds_its_runs(monkeypatch):
 @pytest.mark.parametrize("masks", [False, True])
 def test_climber_does_far_less_harm_where_gradient_sizes_count(masks):
     loss = partial(attacked_score, replace(workloads.table(None, 0, 5), steps=250), 0, 1, ["climb"], masks=masks)
-    assert 1.5 * loss(weighs=True) < loss(weighs=not masks, rule=None if masks else attacked.FORMER_RULE)
+    assert 1.5 * loss(weighs=True) < loss(weighs=False, rule=None if masks else "huber-mean")
 
 
 @pytest.mark.long
-def test_sleeper_harms_only_the_former_rule():
+def test_sleeper_harms_only_the_plain_huber_mean():
     loss = partial(attacked_score, workloads.table(None, 0, 5), 0, 1, ["sleeper"], weighs=True)
-    assert 1.5 * loss() < loss(rule=attacked.FORMER_RULE)
+    assert 1.5 * loss() < loss(rule="huber-mean")

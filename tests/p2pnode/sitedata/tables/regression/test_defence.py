@@ -118,8 +118,7 @@ def test_blurred_matrices_do_not_feign_a_reversal_of_the_pooled_rows():
     columns |= {f"c{at}": np.searchsorted([-1, -0.4, 0.2, 1], one) for at, one in enumerate(common[1:])}
     outcome = outcome_of("linear", 2.5 * columns["x"] + np.take([4, -4, 0, 0], sites), random)
     table, lie = table_of("blurred", "linear", sites, columns, outcome), Lie(0, True, np.array([1, 0, 0, 0.53, 0]))
-    before, now = (Network(revision).fit(table, lie, 1.0).effects[0] for revision in (5, 6))
-    assert before < 0 < now
+    assert Network().fit(table, lie, 1.0).effects[0] > 0
 
 
 @pytest.mark.long
@@ -249,8 +248,3 @@ def test_searched_lies_reverse_no_clear_effect_and_stay_within_the_safe_interval
     found = examine(seed, tries=4)
     assert (found.reverses, found.marks, found.intervals.misses) == (False, False, False)
     assert found.intervals.widths
-
-
-@pytest.mark.long
-def test_search_finds_a_reversal_without_the_defences_of_single_terms():
-    assert examine(21, tries=4, revision=5).reverses
