@@ -10,7 +10,7 @@ from multiprocessing import forkserver
 from pathlib import Path
 from pkgutil import resolve_name
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any
+from typing import Annotated
 
 from pydantic import Field
 from rich.console import Console
@@ -18,7 +18,7 @@ from rich.console import Console
 from benchmarks.app import BenchFailed, tracked
 from benchmarks.papers.claims import Claim, Observation
 from p2pnode.config.settings import Settings, check
-from p2pnode.config.settings.toml_file import read_settings
+from p2pnode.system.user_files import read_toml
 from p2pnode.testbed.experiments import grid
 from p2pnode.testbed.experiments.engine import local, run_trials
 from p2pnode.testbed.experiments.progress import ProgressDisplay
@@ -55,12 +55,9 @@ class Paper:
     @classmethod
     def read(cls, file: Path) -> "Paper":
         """Raises a `ConfigError` if the file is not valid."""
-
-        def build(tables: dict[str, Any]) -> Paper:
-            benchmark = check(Benchmark, tables["benchmark"], file) if "benchmark" in tables else None
-            return cls(file, check(Claim, tables.get("claim", {}), file), benchmark)
-
-        return read_settings(file, "name the file of a paper", build, ())
+        tables = read_toml(file, "name the file of a paper")
+        benchmark = check(Benchmark, tables["benchmark"], file) if "benchmark" in tables else None
+        return cls(file, check(Claim, tables.get("claim", {}), file), benchmark)
 
     def experiment(self, data_dir: Path | None, seeds: Sequence[int] = ()) -> grid.Experiment:
         """Returns the experiment of the file. The `seeds` replace its own."""

@@ -6,12 +6,10 @@ from pathlib import Path
 
 from p2pnode.config.data_schema import HIDDEN, Column, DataSchema
 from p2pnode.config.settings import check
-from p2pnode.config.settings.mistakes import keys_of
-from p2pnode.config.settings.toml_file import read_settings
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format
 from p2pnode.sitedata.wording import listed
-from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_json
+from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_json, read_toml
 
 SCHEMA = Format("schema", 3)
 
@@ -38,12 +36,8 @@ def load_schema(path: Path) -> DataSchema:
         ConfigError: if the file is missing, has a mistake, or is too large for a genesis.
     """
     remedy = "write one with `p2pnode schema`"
-    if path.suffix.lower() == ".json":
-        return _checked(read_json(path, SETTINGS_BYTES_MAX, remedy), path)
-    return read_settings(path, remedy, lambda values: _checked(values, path), keys_of(DataSchema))
-
-
-def _checked(values: dict[str, object], path: Path) -> DataSchema:
+    is_json = path.suffix.lower() == ".json"
+    values = read_json(path, SETTINGS_BYTES_MAX, remedy) if is_json else read_toml(path, remedy)
     if values.get("version") in (2, 3) and values.get("model") == "mlp":
         values.setdefault("hidden", HIDDEN)
     schema = check(DataSchema, SCHEMA.content(values, path), path)

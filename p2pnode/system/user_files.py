@@ -5,7 +5,6 @@ bytes. The argument `remedy` is the advice that the error gives if the file is m
 A file that this user may not read gets the advice of `p2pnode.system.access` instead.
 """
 
-import codecs
 import json
 import re
 import tomllib
@@ -17,9 +16,6 @@ from typing import Any
 
 from p2pnode.errors import ConfigError
 from p2pnode.system.access import require_access
-
-Key = tuple[str | int, ...]
-"""A Key leads from the top of a file to a value, as `("columns", 1, "missing")` does."""
 
 SETTINGS_BYTES_MAX = 2**22
 """A TOML file of settings may have at most this many bytes. A site's policy may list all columns of a table twice."""
@@ -44,13 +40,12 @@ _CONTAINERS_MAX = 2**17
 
 _PIECE_BYTES = 2**20
 
-_MARKS = (
-    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
-    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
+_TOML_SYNTAX = (
+    """write each key once, as key = value, with plain spaces and quotes: "text", 'C:\\path', 0.5, true, ["a", "b"]"""
 )
 
 # This pattern matches a TOML string or comment. Closing quotes are optional, so that no character is scanned twice.
-STRING_OR_COMMENT = re.compile(
+_STRING_OR_COMMENT = re.compile(
     r"""
       "{3} (?: [^"\\] | \\. | "(?!"") )*+ "{0,5}
     | '{3} (?: [^'] | '(?!'{2}) )*+ '{0,5}
@@ -104,16 +99,15 @@ def read_lines(path: Path, limit: int, remedy: str) -> Iterator[bytes]:
 
 
 def read_text(path: Path, limit: int, remedy: str) -> str:
-    """Returns the text of a file, decoded as UTF-8 or as its byte order mark says. All line ends become line feeds.
+    """Returns the text of a file in UTF-8, UTF-16 or UTF-32. All line ends become line feeds.
 
     Raises:
         ConfigError: if the file has more than `limit` bytes, cannot be decoded, or cannot be read. In the last case,
             the error gives `remedy` as its advice.
     """
     data = read_bytes(path, limit, remedy)
-    encoding = next((name for marks, name in _MARKS if data.startswith(marks)), "utf-8-sig")
     try:
-        return data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
+        return data.decode(json.detect_encoding(data)).replace("\r\n", "\n").replace("\r", "\n")
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise ConfigError(
@@ -158,14 +152,15 @@ def read_json(path: Path, limit: int, remedy: str, damaged: str = "mend it, or c
     return value
 
 
-def parse_toml(text: str, path: Path) -> dict[str, Any]:
-    """Returns the values in the text of a TOML file.
+def read_toml(path: Path, remedy: str) -> dict[str, Any]:
+    """Returns the values in a TOML file of at most `SETTINGS_BYTES_MAX` bytes.
 
     Raises:
-        ConfigError: if the text is not TOML, or has a key of more than `KEY_PARTS_MAX` parts.
+        ConfigError: as `read_text`, or if the file is not TOML, or would cost the parser too much time or memory.
     """
+    text = read_text(path, SETTINGS_BYTES_MAX, remedy)
     # Strings and comments are masked first, because their dots are no parts of a key.
-    masked = STRING_OR_COMMENT.sub("_", text)
+    masked = _STRING_OR_COMMENT.sub("_", text)
     if _LONG_KEY.search(masked):
         raise ConfigError(
             f"{path}: a key has more than {KEY_PARTS_MAX} parts", remedy="mend that line", code="file.key-too-long"
@@ -177,10 +172,10 @@ def parse_toml(text: str, path: Path) -> dict[str, Any]:
             code="file.too-large",
         )
     try:
-        return tomllib.loads(text)
+        return tomllib.loads(text + "\n")  # Without a line end, an error in the last line would have no line number.
     except (ValueError, RecursionError) as error:
         raise ConfigError(
-            f"{path}: not TOML ({str(error)[-500:]})", remedy="mend that line", code="file.not-toml"
+            f"{path}: not TOML ({str(error)[-500:]})", remedy=_TOML_SYNTAX, code="file.not-toml"
         ) from error
 
 

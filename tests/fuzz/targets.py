@@ -7,7 +7,6 @@ much memory.
 import base64
 import io
 import json
-import random
 import ssl
 import struct
 import tempfile
@@ -78,7 +77,6 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
-from p2pnode.system.user_files import parse_toml, read_text
 from p2pnode.training.gradient_weighting.factors import LONGEST, Factors
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.parameters import weights
@@ -95,7 +93,6 @@ from tests.p2pnode.node.membership.founding import test_invitation, test_roll
 from tests.p2pnode.node.rounds.certified import test_certificate
 from tests.p2pnode.sitedata import test_description
 from tests.p2pnode.sitedata.tables import test_predictions, test_rows
-from tests.p2pnode.system import test_toml_places
 from tests.p2pnode.updates import test_differences
 
 NETWORK = b"n" * 32
@@ -302,12 +299,6 @@ def _reads_config(data):
     except ConfigError as error:
         return _rejected(error)
     return True
-
-
-def _finds_toml_places(data):
-    if accepted := _accepted(lambda path: parse_toml(read_text(path, 2**20, ""), path))(data):
-        test_toml_places.check_places(read_text(_file(data), 2**20, ""))
-    return accepted
 
 
 def _accepted(read):
@@ -831,9 +822,6 @@ TARGETS = {
     "change": Target(_reads_change, _change_samples, _JSON),
     "config": Target(
         _reads_config, lambda: [b'name = "a"\nlisten = "h:1"\nshutdown_grace_s = 1.5\nban_s = 0.0\n'], _TOML
-    ),
-    "toml-places": Target(
-        _finds_toml_places, lambda: [test_toml_places.random_text(random.Random(n)).encode() for n in range(2)], _TOML
     ),
     "certificate": Target(
         _reads_certificate, _certificate_samples, _DER, lambda data: [ssl.DER_cert_to_PEM_cert(data).encode()]

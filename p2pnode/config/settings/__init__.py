@@ -6,35 +6,26 @@ The modules of this package declare the settings of a genesis; `table` is the pl
 
 import inspect
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, TypeVar, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, field_validator
 from pydantic_core import ErrorDetails
 
-from p2pnode.config.settings.mistakes import (
-    MISTAKES_MAX,
-    InvalidSettings,
-    Mistake,
-    choices_of,
-    key_of,
-    keys_of,
-    reason_of,
-    table_in,
-)
-from p2pnode.config.settings.toml_file import read_settings
+from p2pnode.config.settings.mistakes import cause_of
 from p2pnode.errors import ConfigError, with_remedy
 from p2pnode.legacy.formats import SETTINGS
+from p2pnode.system.user_files import read_toml
 from p2pnode.system.user_text import one_line
 
 _PORT_MAX = 2**16 - 1
 
-_SHOWN_MAX = 80
-"""Characters of a key or value in an error."""
+_MISTAKES_MAX = 10
+"""An error lists at most this many mistakes."""
 
 
 def _is_valid(address: str) -> str:
@@ -87,11 +78,19 @@ class Settings(BaseModel):
 Table = TypeVar("Table", bound=Settings)
 
 
-def check(table: type[Table], values: Mapping[str, Any], source: str | Path, remedy: str | None = None) -> Table:
+def check(
+    table: type[Table],
+    values: Mapping[str, Any],
+    source: str | Path,
+    remedy: str | None = None,
+    *,
+    show_values: bool = True,
+) -> Table:
     """The values as a `table`.
 
     Args:
         remedy: for a file that people should not edit. By default, each mistake gets the remedy of its key.
+        show_values: whether an error repeats the wrong values.
 
     Raises:
         ConfigError: with source, key, value, reason and remedy of the first mistakes, one a line. Its `text` is
@@ -104,66 +103,32 @@ def check(table: type[Table], values: Mapping[str, Any], source: str | Path, rem
         around = {detail["loc"][:depth] for detail in details for depth in range(len(detail["loc"]))}
         # A list whose items are wrong is not also too short.
         details = [one for one in details if one["type"] != "too_short" or one["loc"] not in around]
-        mistakes = tuple(_explain(table, detail, values, remedy) for detail in details[:MISTAKES_MAX])
-        (text, first_remedy), *others = ((one_line(f"{source}: {one.text}"), one.remedy) for one in mistakes)
+        (text, first_remedy), *others = (
+            (
+                one_line(f"{source}: {cause_of(one, values, show_value=show_values)}"),
+                one_line(remedy or _remedy(table, one)),
+            )
+            for one in details[:_MISTAKES_MAX]
+        )
         lines = [first_remedy, *(with_remedy(*mistake) for mistake in others)]
-        if more := len(details) - len(mistakes):
-            lines.append(f"and {more:,} more")
-        invalid = InvalidSettings(text, remedy="\n".join(lines))
-        invalid.mistakes, invalid.more = mistakes, more
-        raise invalid from error
+        if len(details) > _MISTAKES_MAX:
+            lines.append(f"and {len(details) - _MISTAKES_MAX:,} more")
+        # A traceback of pydantic's error would show all wrong values.
+        raise ConfigError(text, remedy="\n".join(lines), code="settings.invalid") from None
 
 
-def load(
-    table: type[Table],
-    path: Path,
-    remedy: str,
-    named: str | None = None,
-    checked: Callable[[Table], Table] = lambda loaded: loaded,
-) -> Table:
-    """The values of a TOML file as a `table`.
-
-    Args:
-        remedy: for an error if the file cannot be read.
-        named: the file's name in that error; None for its path.
-        checked: makes further checks, whose errors then quote their line, too.
+def load(table: type[Table], path: Path, remedy: str) -> Table:
+    """Returns the values of a TOML file as a `table`. An error omits the values, since people paste it into reports.
 
     Raises:
-        ConfigError: if the file cannot be read, or as `check`.
+        ConfigError: as `check`, or with this `remedy` if the file cannot be read.
     """
-
-    def build(values: dict[str, Any]) -> Table:
-        content = values if "version" in table.model_fields else SETTINGS.content(values, path)
-        return checked(check(table, content, path))
-
-    try:
-        return read_settings(path, remedy, build, keys_of(table))
-    except ConfigError as error:
-        if named is None or not isinstance(error.__cause__, OSError):
-            raise
-        raise error.reworded(f"{named}: {error.__cause__.strerror}") from error
-
-
-def _explain(table: type[Settings], detail: ErrorDetails, values: Mapping[str, Any], remedy: str | None) -> Mistake:
-    key, reason = key_of(detail, values), reason_of(detail)
-    where = ".".join(str(part)[:_SHOWN_MAX] for part in key)
-    if key and detail["type"] != "missing":
-        shown = _shown(detail["input"])
-        where += " = " + (shown.strip("'") if detail["type"] == "string_type" else shown)  # It lacks just the quotes.
-    text = f"{where}: {reason}" if key else reason
-    return Mistake(key, text, reason, one_line(remedy or _remedy(table, detail)), choices_of(detail, table))
-
-
-def _shown(value: object) -> str:
-    try:
-        return repr(str(value)[:_SHOWN_MAX])
-    except (ValueError, RecursionError):
-        return f"a {type(value).__name__} too large to show"
+    values = read_toml(path, remedy)
+    content = values if "version" in table.model_fields else SETTINGS.content(values, path)
+    return check(table, content, path, show_values=False)
 
 
 def _remedy(table: type[Settings], detail: ErrorDetails) -> str:
-    if detail["type"] == "extra_forbidden":
-        return "remove it, or mend its spelling"
     remedy, verb = "correct the value", "add" if detail["type"] == "missing" else "correct"
     model: Any = table
     for part in detail["loc"]:
@@ -172,7 +137,19 @@ def _remedy(table: type[Settings], detail: ErrorDetails) -> str:
             meaning = documented(model).get(str(part))
             remedy = fields[part].description or (f"{verb} it ({meaning})" if meaning else f"{verb} the value")
             model = table_in(fields[part].annotation)
-    return remedy
+    if detail["type"] != "extra_forbidden":
+        return remedy
+    key = str(detail["loc"][-1])
+    if key in table.model_fields:
+        return "move it to the top of the file, above the first table"
+    near = get_close_matches(key.lower(), getattr(model, "model_fields", {}), n=1)
+    return f"remove it, or write {near[0]}" if near else "remove it, or mend its spelling"
+
+
+def table_in(annotation: object) -> type[BaseModel] | None:
+    """Returns the model inside `X`, `X | None` or `tuple[X, ...]`."""
+    candidates = (annotation, *get_args(annotation))
+    return next((one for one in candidates if isinstance(one, type) and issubclass(one, BaseModel)), None)
 
 
 def documented(table: type[Settings]) -> dict[str, str]:

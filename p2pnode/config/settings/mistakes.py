@@ -1,28 +1,19 @@
 """Puts what pydantic finds wrong with a table of settings into plain words."""
 
-import re
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import Any, get_args
+from collections.abc import Mapping
+from typing import Any
 
-from pydantic import BaseModel
 from pydantic_core import ErrorDetails
 
-from p2pnode.errors import ConfigError
-from p2pnode.system.user_files import Key
-
-MISTAKES_MAX = 10
-"""An error lists at most this many mistakes."""
+_SHOWN_MAX = 80
+"""An error shows at most this many characters of a key or value."""
 
 _REASON_MAX = 500
 """A reason has at most this many characters, because libraries repeat the value in theirs."""
 
-UNKNOWN, MISSING = "there is no such setting", "it is missing"
-
 _REASONS = {
-    "extra_forbidden": UNKNOWN,
-    "missing": MISSING,
+    "extra_forbidden": "there is no such setting",
+    "missing": "it is missing",
     "string_type": "it must be text in quotes",
     "int_type": "it must be a whole number",
     "float_type": "it must be a number",
@@ -48,83 +39,47 @@ _REASONS = {
 }
 
 
-@dataclass(frozen=True)
-class Mistake:
-    """A Mistake is one wrong key or value.
+def cause_of(detail: ErrorDetails, values: Mapping[str, Any], *, show_value: bool) -> str:
+    """Returns the key of one of pydantic's errors, and what is wrong with it.
 
-    Args:
-        text: the cause with the key and the value, for a message that quotes no line.
-        reason: the cause alone.
-        choices: the keys that could stand in place of an unknown one, or the words that could be the value.
+    The value of an unknown key is never shown, because it may be a secret that was put into the wrong file.
     """
-
-    key: Key
-    text: str
-    reason: str
-    remedy: str
-    choices: tuple[str, ...] = ()
-
-
-class InvalidSettings(ConfigError):
-    """A table of settings has wrong keys or values. `mistakes` has the first ones, and `more` counts the others."""
-
-    code = "settings.invalid"
-    mistakes: tuple[Mistake, ...] = ()
-    more = 0
-
-
-class Rejected(Exception):
-    """Carries an error to `read_settings`, together with the tables of the file in which its keys may stand."""
-
-    def __init__(self, error: ConfigError, tables: tuple[Key, ...]) -> None:
-        self.error, self.tables = error, tables
-
-
-@contextmanager
-def within(*tables: Key) -> Iterator[None]:
-    """Tells `read_settings` that the block checks values of these tables. The first table that has a key counts."""
-    try:
-        yield
-    except ConfigError as error:
-        raise Rejected(error, tables) from error
-
-
-def reason_of(detail: ErrorDetails) -> str:
     limits = {name: f"{one:.15g}" if isinstance(one, float) else one for name, one in detail.get("ctx", {}).items()}
     reason = _REASONS.get(detail["type"], "this setting cannot have such a value").format(**limits)
-    return reason[:1].lower() + reason[1:_REASON_MAX]
+    reason = reason[:1].lower() + reason[1:_REASON_MAX]
+    key, entry = _locate(detail, values)
+    if (key, detail["type"]) == ("version", "extra_forbidden"):  # The reader has removed any valid version.
+        reason = "it must be the number of the file's format, without quotes"
+    if not key:
+        return reason
+    if show_value and detail["type"] not in ("missing", "extra_forbidden"):
+        shown = _shown(detail["input"])
+        key += " = " + (shown.strip("'") if detail["type"] == "string_type" else shown)  # It lacks just the quotes.
+    return f"{key}: {reason}{entry}"
 
 
-def key_of(detail: ErrorDetails, values: Mapping[str, Any]) -> Key:
-    """Returns the way to the wrong value, without the names that pydantic adds for the branches of a union."""
-    key: Key = ()
+def _locate(detail: ErrorDetails, values: Mapping[str, Any]) -> tuple[str, str]:
+    """Returns the dotted key of the wrong value, and words that name its entry in a list of tables, such as a column.
+
+    The key omits the names that pydantic adds for the branches of a union.
+    """
+    parts, entry = [], ""
     value: Any = values
     for part in detail["loc"]:
         if isinstance(value, Mapping) and (part in value or str(part).isidentifier()):
-            key, value = (*key, part), value.get(part)
+            value = value.get(part)
         elif isinstance(value, list | tuple) and isinstance(part, int):
-            key, value = (*key, part), value[part] if part < len(value) else None
-    return key
+            value = value[part] if part < len(value) else None
+            if isinstance(value, Mapping) and "name" in value and detail["loc"][-1] != "name":
+                entry = f" (in {_shown(value['name'])})"
+        else:
+            continue
+        parts.append(str(part)[:_SHOWN_MAX])
+    return ".".join(parts), entry
 
 
-def choices_of(detail: ErrorDetails, table: type[BaseModel]) -> tuple[str, ...]:
-    """Returns `Mistake.choices`."""
-    if detail["type"] != "extra_forbidden":
-        return tuple(re.findall(r"'([^']*)'", detail.get("ctx", {}).get("expected", "")))
-    above = tuple(part for part in detail["loc"][:-1] if isinstance(part, str))
-    return tuple(".".join(key[len(above) :]) for key in keys_of(table) if key[:-1][: len(above)] == above)
-
-
-def keys_of(table: type[BaseModel]) -> list[tuple[str, ...]]:
-    """Returns the keys of a table and of all tables in it."""
-    keys: list[tuple[str, ...]] = [(name,) for name in table.model_fields]
-    for name, field in table.model_fields.items():
-        if inner := table_in(field.annotation):
-            keys += [(name, *key) for key in keys_of(inner)]
-    return keys
-
-
-def table_in(annotation: object) -> type[BaseModel] | None:
-    """Returns the model inside `X`, `X | None` or `tuple[X, ...]`."""
-    candidates = (annotation, *get_args(annotation))
-    return next((one for one in candidates if isinstance(one, type) and issubclass(one, BaseModel)), None)
+def _shown(value: object) -> str:
+    try:
+        return repr(str(value)[:_SHOWN_MAX])
+    except (ValueError, RecursionError):
+        return f"a {type(value).__name__} too large to show"

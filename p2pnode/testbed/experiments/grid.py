@@ -22,7 +22,7 @@ or the task's own value applies. Further choices of a recipe vary like other key
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from functools import cache
 from hashlib import blake2b
 from itertools import product
@@ -37,15 +37,14 @@ from p2pnode.config.alternatives import naming_alternatives
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
 from p2pnode.config.settings import Settings, check, declaration
-from p2pnode.config.settings.mistakes import UNKNOWN, InvalidSettings, Mistake, keys_of, within
 from p2pnode.config.settings.remedies import with_keys
 from p2pnode.config.settings.table import OPTIONS, Entry, require_compatible
-from p2pnode.config.settings.toml_file import read_settings
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Refusal
 from p2pnode.legacy.formats import SETTINGS
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
+from p2pnode.system.user_files import read_toml
 from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 from p2pnode.testbed.attacks.registry import (
     WORST,
@@ -449,13 +448,13 @@ def read(file: Path, overrides: Mapping[str, object] | None = None) -> Experimen
     Raises:
         ConfigError: with file, key, value, reason and remedy.
     """
-
-    def build(values: dict[str, Any]) -> Experiment:
-        tables = check(ExperimentFile, SETTINGS.content(values, file), file)
+    tables = check(ExperimentFile, SETTINGS.content(read_toml(file, "name an experiment file"), file), file)
+    try:
         return _Reader(file, tables, dict(overrides or {})).experiment()
-
-    keys = [*keys_of(ExperimentFile), *(("base", *key) for key in keys_of(TrialSettings))]
-    return read_settings(file, "name an experiment file", build, keys)
+    except Refusal as refusal:
+        raise with_keys(refusal, file) from refusal
+    except ConfigError as error:
+        raise error.reworded(f"{file}: {error.text.removeprefix(f'{file}: ')}") from error
 
 
 def shown(value: object) -> str:
@@ -495,7 +494,7 @@ class _Reader:
             )
         grid = (dict(zip(self._grid, values, strict=True)) for values in product(*self._grid.values()))
         cells = [self._cell("grid", own) for own in grid]
-        cells += [self._cell("also", _flat(table), index) for index, table in enumerate(self._tables.also)]
+        cells += [self._cell("also", _flat(table)) for table in self._tables.also]
         if self._reference is not None:
             lists = (self._grid[key] for key in self._same)
             for values in product(*lists):
@@ -520,15 +519,15 @@ class _Reader:
                 code="experiment.search-shares-seed",
             )
 
-    def _cell(self, kind: str, own: Choices, *index: int) -> Cell:
+    def _cell(self, kind: str, own: Choices) -> Cell:
         settings = self._base | own
         seeds = [own[_SEED]] if _SEED in own else self._seeds
-        trials = {seed: self._trial(settings | {_SEED: seed}, (kind, *index)) for seed in seeds}
+        trials = {seed: self._trial(settings | {_SEED: seed}) for seed in seeds}
         baselines = {}
         if self._reference is not None:
             shared = {key: settings[key] for key in self._same if key in settings}
             reference = self._base | self._reference | shared
-            baselines = {seed: self._trial(reference | {_SEED: seed}, ("reference",)) for seed in seeds}
+            baselines = {seed: self._trial(reference | {_SEED: seed}) for seed in seeds}
         extra = {} if kind == "grid" else {key: shown(value) for key, value in own.items()}
         if kind != "grid":
             own = {key: _effective(key, next(iter(trials.values()))) for key in self._grid}
@@ -602,31 +601,14 @@ class _Reader:
         parts += ["one trusted server"] if all(one.server for one in (trial, *others)) else []
         return ", ".join([*parts, f"{len(self._seeds)} seed{'s' if len(self._seeds) > 1 else ''}"])
 
-    def _trial(self, settings: Choices, own_table: tuple[str | int, ...]) -> Trial:
-        tables = (own_table, ("base",), ("grid",))
-        with within(*tables, *((*table, _OPTIONS) for table in tables)):
-            try:
-                return self._checked(settings).trial()
-            except Refusal as refusal:
-                raise with_keys(refusal, self._file) from refusal
-            except InvalidSettings as invalid:
-                invalid.mistakes = tuple(map(self._pointing_to_grid, invalid.mistakes))
-                raise
-
-    def _pointing_to_grid(self, mistake: Mistake) -> Mistake:
-        """Returns the mistake with a remedy that names `[grid]`, if it is about a list in `[base]`."""
-        if mistake.reason != UNKNOWN and isinstance(self._base.get(".".join(map(str, mistake.key))), list):
-            return replace(mistake, remedy="write one value, or move the line to [grid] to try each")
-        return mistake
-
-    def _checked(self, settings: Choices) -> TrialSettings:
+    def _trial(self, settings: Choices) -> Trial:
         table: dict[str, Any] = {_OPTIONS: {}}
         for key, value in settings.items():
             if value == OMITTED:
                 continue
             if key in OPTIONS and OPTIONS[key].section != "recipe" and key not in TrialSettings.model_fields:
                 raise ConfigError(
-                    f"{self._file}: {key}: the trials of an experiment cannot have this setting",
+                    f"{key}: the trials of an experiment cannot have this setting",
                     remedy=f"remove it, or run `p2pnode testnet` with {OPTIONS[key].flag}",
                     code="experiment.setting-not-simulated",
                 )
@@ -634,7 +616,9 @@ class _Reader:
                 table[_OPTIONS][key.removeprefix(f"{_OPTIONS}.")] = value
             else:
                 table[key] = value
-        return check(TrialSettings, table, self._file)
+        has_list = any(isinstance(value, list) for value in self._base.values())
+        remedy = "write one value for each key of [base], and move a list to [grid] to try each" if has_list else None
+        return check(TrialSettings, table, self._file, remedy).trial()
 
 
 def _effective(key: str, trial: Trial) -> object:

@@ -106,8 +106,8 @@ class Perturbations(Settings):
     @classmethod
     def load(cls, path: Path, net: "TestnetTopology | None" = None) -> "Perturbations":
         """Reads a file of perturbations. If a network is given, it must be able to run them."""
-        remedy, named = "name a file, or random", f"perturb = {str(path)!r}"
-        return load(cls, path, remedy, named, lambda found: found if net is None else found.checked(net, path))
+        found = load(cls, path, "name a file, or random")
+        return found if net is None else found.checked(net, path)
 
     def checked(self, net: "TestnetTopology", source: str | Path) -> "Perturbations":
         """Return self, if this network can run every perturbation.

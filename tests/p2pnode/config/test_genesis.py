@@ -223,7 +223,7 @@ def error_of(tmp_path, values):
         ("version", 3, ["genesis format 3 is from a later release", "Remedy: upgrade p2pnode"]),
         ("training.lr", 0, ["training.lr = '0'", "greater than 0", "Remedy: correct it (The first learning rate"]),
         ("training.momentum", 1, ["training.momentum = '1'", "less than 1", "Remedy: correct it (Polyak's β"]),
-        ("training.step", 1, ["training.step = '1'", "Remedy: remove it, or mend its spelling"]),
+        ("training.step", 1, ["training.step: ", "Remedy: remove it, or write steps"]),
         ("recipe.name", "trimed", ["recipe = 'trimed'", "did you mean 'trimmed'?"]),
         ("recipe.name", 3, ["recipe.name = 3", "Remedy: choose one of dsgd, trimmed, "]),
         ("recipe.name", "jungle-mda", ["minimum-diameter over plain needs n ≥ 6f+1: n=5", "f=1 needs n ≥ 7"]),

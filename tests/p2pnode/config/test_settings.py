@@ -1,9 +1,11 @@
 """A mistake in settings is a ConfigError with key, value, reason and remedy."""
 
+import re
+
 import pytest
 from pydantic import Field, field_validator
 
-from p2pnode.config.settings import Address, Settings, check, load, split_address
+from p2pnode.config.settings import Address, Settings, check, split_address
 from p2pnode.errors import ConfigError
 from tests.raising import raises
 
@@ -54,8 +56,8 @@ def test_checked_table_is_frozen():
             "leaves.0 = '7': it must be a table of keys and values. Remedy: list leaves",
         ),
         ({"only": {"bare": True}}, "only.bare = 'True': it must be a whole number. Remedy: correct the value"),
-        ({"sise": 1}, "sise = '1': there is no such setting. Remedy: remove it, or mend its spelling"),
-        ({"only": {"x": 1}}, "only.x = '1': there is no such setting. Remedy: remove it, or mend its spelling"),
+        ({"z": 1}, "z: there is no such setting. Remedy: remove it, or mend its spelling"),
+        ({"only": {"sise": 1}}, "only.sise: there is no such setting. Remedy: remove it, or write size"),
         (
             {"word": "\ud800"},
             "word = '\\ud800': 'utf-8' codec can't encode character '\\ud800' in position 0: surrogates not allowed. "
@@ -69,7 +71,7 @@ def test_mistake_is_reported_with_source_key_value_reason_and_remedy(values, mes
 
 
 def test_each_mistake_has_its_own_line():
-    assert [line.split(" = ")[0] for line in error_of(ratio="x", only=3, more=1).splitlines()] == [
+    assert [re.match(r"some.file: \w+", line)[0] for line in error_of(ratio="x", only=3, more=1).splitlines()] == [
         "some.file: only",
         "some.file: ratio",
         "some.file: more",
@@ -130,12 +132,4 @@ def test_error_has_the_first_cause_as_its_text_and_lists_the_other_mistakes_afte
     assert (error.code, error.text) == ("settings.invalid", "some.file: word = 1: it must be text in quotes")
     first, second = error.remedy.splitlines()
     assert first == "write a word"
-    assert second.startswith("some.file: extra = '2': ")
-
-
-def test_unreadable_file_is_named_as_the_caller_wishes_and_keeps_code_and_remedy(tmp_path):
-    with pytest.raises(ConfigError) as caught:
-        load(Tree, tmp_path / "missing.toml", "name a file", "the tree")
-    error = caught.value
-    assert (error.code, error.remedy) == ("file.unreadable", "name a file")
-    assert error.text == "the tree: No such file or directory"
+    assert second.startswith("some.file: extra: ")

@@ -9,13 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pnode.system.user_files import parse_toml, read_bytes, read_json, read_text
+from p2pnode.system.user_files import read_bytes, read_json, read_toml
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, changed
 from tests.raising import raises
-
-
-def read_toml(path, limit, remedy):
-    return parse_toml(read_text(path, limit, remedy), path)
 
 
 @pytest.fixture(scope="module")
@@ -23,18 +19,20 @@ def file(tmp_path_factory):
     return tmp_path_factory.mktemp("files") / "file"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-def test_encodings_and_line_ends_give_the_same_values(file, encoding, newline):
-    for read, text in (read_toml, 'a = "ü"\nb = 1\n'), (read_json, '{"a": "ü",\n"b": 1}\n'):
-        file.write_text(text, encoding=encoding, newline=newline)
-        assert read(file, 100, "") == {"a": "ü", "b": 1}
+def test_encodings_and_line_ends_give_the_same_values(file, encoding, mark, newline):
+    file.write_text(mark + 'a = "ü"\nb = 1\n', encoding=encoding, newline=newline)
+    assert read_toml(file, "") == {"a": "ü", "b": 1}
+    file.write_text(mark + '{"a": "ü",\n"b": 1}\n', encoding=encoding, newline=newline)
+    assert read_json(file, 100, "") == {"a": "ü", "b": 1}
 
 
 def test_unknown_encoding_is_not_guessed(file):
     file.write_text('b = 1\na = "ü"', encoding="cp1252")
     with raises("file.wrong-encoding", match="line 2 .*UTF-8"):
-        read_toml(file, 100, "")
+        read_toml(file, "")
 
 
 def test_limit_is_exact_and_holds_for_streams(file):
@@ -52,10 +50,10 @@ def test_dots_count_in_keys_and_nowhere_else(file, text, part, quotes):
     value = text + ".a" * 20
     before = f"# {value!r}\nv = {quotes}{json.dumps(value)}{quotes}\n"
     file.write_text(before + ".".join([part] * 16) + " = 1.5")
-    assert read_toml(file, 10**5, "")["v"] == value
+    assert read_toml(file, "")["v"] == value
     file.write_text(before + ".".join([part] * 17) + " = 1.5")
     with raises("file.key-too-long", match="16 parts"):
-        read_toml(file, 10**5, "")
+        read_toml(file, "")
 
 
 @pytest.mark.long

@@ -82,7 +82,7 @@ FAULTS = {
     "no home": (lambda home, _: home.path.rename(home.path.with_name("away")), "home", "p2pnode keygen"),
     "no key": (lambda home, _: home.key.unlink(), "key", "p2pnode keygen"),
     "key readable by others": (lambda home, _: home.key.chmod(0o644), "key file", "chmod 600"),
-    "misspelt setting": (lambda home, _: edit(home.config, "listen", "lissen"), "settings", "write `listen = "),
+    "misspelt setting": (lambda home, _: edit(home.config, "listen", "lissen"), "settings", "write listen"),
     "no genesis": (lambda home, _: home.genesis.unlink(), "genesis", "make one with"),
     "f beyond the theorem": (beyond_the_theorem, "genesis", "use n ≥ 9 nodes"),
     "genesis of another network": (another_genesis, "member", "copy the right one"),

@@ -26,7 +26,7 @@ from p2pnode.cli.study import testnet
         (["--link-mbit", 10], ["--link-mbit 10.0: not with --engine processes", "--engine netns"]),
         (["--link-delay", 20, "--engine", "containers"], ["--link-delay 20.0", "--engine netns"]),
         (["--image", "p2pnode"], ["--image p2pnode", "add --engine containers"]),
-        (["--perturb", "none.toml"], ["perturb = 'none.toml'", "No such file", "name a file, or random"]),
+        (["--perturb", "none.toml"], ["none.toml", "No such file", "name a file, or random"]),
         (["--perturb", "random=0"], ["--perturb random=0: no number of faults", "random=20"]),
         (["--perturb", "random", "--recipe", "consensus", "--stop-after", 3], ["--stop-after may end the network"]),
         (["--task", "regression", "--nodes", 6, "--poisoned-share", 0.1], ["--poisoned-share 0.1: poisons need"]),
@@ -70,7 +70,7 @@ PARTITION = '[[perturbation]]\nkind = "partition"\nnodes = ["node0"]\nat_step = 
 def test_fault_unsupported_by_the_engine_is_rejected(rejected, no_sockets, tmp_path):
     (tmp_path / "p.toml").write_text(PARTITION)
     err = rejected("testnet", "--out", tmp_path / "net", "--perturb", tmp_path / "p.toml")
-    assert 'p.toml: line 2: `kind = "partition"`: --engine processes cannot inject partition' in err
+    assert "p.toml: perturbation.0.kind: --engine processes cannot inject partition" in err
     assert "Remedy: use --engine netns" in err
     assert not (tmp_path / "net").exists()
 

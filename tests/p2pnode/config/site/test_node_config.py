@@ -34,34 +34,34 @@ def test_device_may_be_of_any_kind(tmp_path, device):
 @pytest.mark.parametrize("name", ["", " a", "a\u200d"])
 def test_name_that_no_member_can_have_is_refused(tmp_path, name):
     (file := tmp_path / "node.toml").write_text(LEAST.replace('"a"', f'"{name}"'), encoding="utf-8")
-    with raises("settings.invalid", match=r"name = .*lower-case"):
+    with raises("settings.invalid", match=r"name: .*lower-case"):
         NodeConfig.load(file)
 
 
 @pytest.mark.parametrize("key", ["name", "listen"])
 def test_missing_key_without_a_default_is_named(tmp_path, key):
     text = "".join(line for line in LEAST.splitlines(keepends=True) if not line.startswith(key))
-    with raises("settings.invalid", match=rf"node\.toml: the key `{key}` is missing"):
+    with raises("settings.invalid", match=rf"node\.toml: {key}: it is missing"):
         load(tmp_path, text)
 
 
 @pytest.mark.parametrize(
     ("line", "wanted"),
     [
-        ("admin = 7000", "`admin = 7000`: it must be text in quotes. Remedy: write it as host:port"),
-        ('device = "cuda:0,"', '`device = "cuda:0,"`: '),
+        ("admin = 7000", "admin: it must be text in quotes. Remedy: write it as host:port"),
+        ('device = "cuda:0,"', "device: "),
         ('device = "cuda:x"', "Remedy: choose auto, cpu, a GPU such as cuda"),
-        ('device = "cuda:١"', "device = "),
-        ("threads = -1", "`threads = -1`: it must be at least 0. Remedy: write at least 0 (CPU threads"),
+        ('device = "cuda:١"', "device: "),
+        ("threads = -1", "threads: it must be at least 0. Remedy: correct it (CPU threads"),
         (
             "handshake_s = 0",
-            "`handshake_s = 0`: it must be greater than 0. Remedy: write more than 0 (seconds after which",
+            "handshake_s: it must be greater than 0. Remedy: correct it (seconds after which",
         ),
         ("control_backlog_bytes_max = 1048575", "at least 1048576. Remedy: "),
-        ("threads = 0x" + "f" * 5000, "`threads = …`: it must be at most"),
+        ("threads = 0x" + "f" * 5000, "threads: it must be at most"),
         ("threads = " + "9" * 5000, "not TOML (Exceeds the limit"),
         ("threads = " + "[" * 10_000, "not TOML (maximum recursion depth exceeded"),
-        ("threads = 1\nthreads = 2", "`threads = 2`: the file has this key twice"),
+        ("threads = 1\nthreads = 2", "Cannot overwrite a value (at line 4,"),
     ],
 )
 def test_mistake_is_rejected_with_key_value_reason_and_remedy(tmp_path, line, wanted):

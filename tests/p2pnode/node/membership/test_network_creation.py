@@ -115,7 +115,7 @@ def test_existing_files_are_kept_and_no_partial_network_is_written(tmp_path):
         (places(), {**VALUES, "recipe": {"name": "x"}}, "recipe = 'x'"),
         (places(), {**VALUES, "members": []}, None),
         ([*places(4), *places(1)], VALUES, "2 members share the name n0"),
-        (places(5, thread=1), VALUES, "settings of n0: thread = '1': there is no such setting"),
+        (places(5, thread=1), VALUES, "settings of n0: thread: there is no such setting"),
         (places(5, threads="1"), VALUES, "settings of n0: threads = '1': it must be a whole number"),
         (places(5, data_dir="\udc80"), VALUES, "settings of n0: data_dir = '\\udc80': 'utf-8' codec can't encode"),
         (places(5, shutdown_grace_s=float("nan")), VALUES, "settings of n0: shutdown_grace_s = 'nan'"),

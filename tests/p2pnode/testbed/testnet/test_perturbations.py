@@ -86,17 +86,17 @@ ALL = ", ".join(f'"{name}"' for name in NET.names)
 @pytest.mark.parametrize(
     ("text", "code", "named"),
     [
-        ("", "settings.invalid", r"p.toml: the key `perturbation` .*\[\[perturbation\]\]"),
-        ("recover_s = 0\n" + table(KILL), "settings.invalid", "`recover_s = 0`: .*Remedy: .*seconds"),
+        ("", "settings.invalid", r"p.toml: perturbation: it is missing.*\[\[perturbation\]\]"),
+        ("recover_s = 0\n" + table(KILL), "settings.invalid", "recover_s: .*Remedy: .*seconds"),
         (table(KILL) + "[", "file.not-toml", "p.toml: "),
         (
             table(KILL, ("kill", "krill")),
             "settings.invalid",
-            '`kind = "krill"`: .*restart.*Remedy: .*"kill"',
+            "0.kind: .*kill.*restart.*Remedy: ",
         ),
-        (table(KILL + "\nforce = 3"), "settings.invalid", "`force = 3`: "),
-        (table(KILL, ('["node0"]', "[]")), "settings.invalid", "line 3: `nodes.*Remedy: .*names"),
-        (table(KILL, ("10", "0")), "settings.invalid", "`at_step = 0`.*Remedy: .*step"),
+        (table(KILL + "\nforce = 3"), "settings.invalid", "0.force: "),
+        (table(KILL, ('["node0"]', "[]")), "settings.invalid", "0.nodes.*Remedy: .*names"),
+        (table(KILL, ("10", "0")), "settings.invalid", "0.at_step.*Remedy: .*step"),
         (table(KILL, ("node0", "node7")), "perturbation.unknown-node", "0.nodes: .*'node7'"),
         (table(KILL, ('"node0"', '"node0", "node0"')), "perturbation.repeated-node", None),
         (table(KILL + "\nat_s = 1"), "perturbation.needs-one-start", "at_step: "),
@@ -123,7 +123,7 @@ def test_mistake_is_refused_with_key_cause_and_remedy(tmp_path, text, code, name
 
 
 def test_missing_file_is_refused(tmp_path):
-    with raises("file.unreadable", match="perturb = .*none.toml': No such file.*random"):
+    with raises("file.unreadable", match="none.toml: No such file.*random"):
         Perturbations.load(tmp_path / "none.toml")
 
 
