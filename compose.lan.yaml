@@ -4,7 +4,7 @@
 # Each other machine pastes the line that this prints for it. Then every machine starts its node:
 #   docker compose -f compose.lan.yaml up --detach
 # After a change of the clone or of files/requirements.txt, add --build to either command.
-# A file `.env` beside this one may set the variables below. ADMIN, ATTACK, FILES and GPU also work without the prefix.
+# A file `.env` beside this one may set the variables below.
 name: p2pnode-lan
 
 services:
@@ -19,8 +19,8 @@ services:
       - run
       - /home/node
       - --stay
-      - --admin=${P2PNODE_ADMIN:-${ADMIN:-127.0.0.1:7001}}
-      - --attack=${P2PNODE_ATTACK:-${ATTACK:-}}
+      - --admin=${P2PNODE_ADMIN:-127.0.0.1:7001}
+      - --attack=${P2PNODE_ATTACK:-}
     restart: always # Podman starts only such containers after a reboot
     user: ${P2PNODE_USER:-10001:10001} # `scripts/lan` hands the home to this user
     group_add: ["${P2PNODE_GROUP:-10001}"] # the list cannot be empty, and this is the image's own group
@@ -29,11 +29,11 @@ services:
     network_mode: host
     volumes:
       - home:/home/node
-      - {type: bind, source: "${P2PNODE_FILES:-${FILES:-./files}}", target: /files, bind: {selinux: z, create_host_path: true}}
+      - {type: bind, source: "${P2PNODE_FILES:-./files}", target: /files, bind: {selinux: z, create_host_path: true}}
     working_dir: /files
-    devices: ["${P2PNODE_GPU:-${GPU:-/dev/null}}"] # the list cannot be empty, and every container has this device anyway
+    devices: ["${P2PNODE_GPU:-/dev/null}"] # the list cannot be empty, and every container has this device anyway
     environment:
-      P2PNODE_ATTACK: ${P2PNODE_ATTACK:-${ATTACK:-}} # so that it does not pass into the next network
+      P2PNODE_ATTACK: ${P2PNODE_ATTACK:-} # so that it does not pass into the next network
       # `scripts/lan` sets these four, so that messages name its commands and this machine's paths.
       P2PNODE_INSTALL_REMEDY: ${P2PNODE_INSTALL_REMEDY:-add its package to files/requirements.txt, and repeat the command with --build after `run`}
       P2PNODE_JOIN_COMMAND: ${P2PNODE_JOIN_COMMAND:-docker compose -f compose.lan.yaml run --rm node join --home /home/node}

@@ -12,7 +12,6 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from p2pnode.compat.modules import serve_former_modules
 from p2pnode.system import start_directory as _start_directory  # noqa: F401  before the program changes its directory
 
 if TYPE_CHECKING:
@@ -40,8 +39,6 @@ if sys.platform == "win32":
         "p2pnode does not run on Windows: it needs the file locks, signals and event loop of Linux or macOS. "
         "Remedy: install it in WSL 2, or run its container"
     )
-
-serve_former_modules()
 
 _EXPORTS = {
     "Aggregator": "p2pnode.aggregator",

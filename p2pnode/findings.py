@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal, NotRequired, Self, TypedDict
+from typing import Literal, Self, TypedDict
 
 from p2pnode.errors import ConfigError, P2PNodeError, with_remedy
 
@@ -28,8 +28,6 @@ class FindingJson(TypedDict):
     """The cause."""
     remedy: str
     """What you can do about it. It may be empty."""
-    former_code: NotRequired[str]
-    """The code that earlier releases gave this finding, if it was another."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +40,6 @@ class Finding:
         text: the cause, without a full stop.
         remedy: what this site's owner can do about it, if anything.
         about: the member or file that it concerns, if the check is made for several.
-        former_code: the less specific code that earlier releases gave this finding, or empty if it is unchanged.
     """
 
     code: str
@@ -50,7 +47,6 @@ class Finding:
     text: str
     remedy: str = ""
     about: str = ""
-    former_code: str = ""
 
     @classmethod
     def of(cls, code: str, verdict: Verdict, message: object, about: str = "") -> Self:
@@ -78,7 +74,7 @@ class Finding:
         return with_remedy(self.text, self.remedy)
 
     def as_json(self) -> FindingJson:
-        fields = FindingJson(
+        return FindingJson(
             check=self.check,
             verdict=self.verdict,
             message=self.message,
@@ -86,9 +82,6 @@ class Finding:
             text=self.text,
             remedy=self.remedy,
         )
-        if self.former_code:
-            fields["former_code"] = self.former_code
-        return fields
 
     def __str__(self) -> str:
         return f"{self.message} [{self.code}]"

@@ -126,7 +126,6 @@ _BLOCKS: list[str | list[Row]] = [
             "address.differs",
             "the machine lacks its site's [address](membership.md#correct-an-address); two sites disagree on one",
         ),
-        ("members.few-digits", "`members approve` got fewer than 32 digits, and had no terminal to ask"),
         (
             "members.new-length",
             "other `--steps` [change the learning rates](../operate/members.md#change-the-length-of-a-run)",
@@ -235,10 +234,7 @@ _BLOCKS: list[str | list[Row]] = [
             "this site is slow, was away, or needs its peers' state",
         ),
         ("run.states-differ", "the members computed different states, and it is not known which is right"),
-        (
-            "run.miscalculated",
-            "this node computed a wrong state. If its peers outvoted it, the `former_code` is `run.state-fetched`",
-        ),
+        ("run.miscalculated", "this node computed a wrong state"),
         ("run.fault", "run.banned", "run.no-proof-of-a-change", "a peer broke the protocol"),
         ("run.key-in-use", "another process signs with this node's key"),
         (
@@ -282,8 +278,7 @@ _BLOCKS: list[str | list[Row]] = [
         ("run.this-node-is-byzantine", "run.data-poisoned", "the node attacks or has poisoned data, for a test"),
     ],
     "## Warnings of `attach` and its callbacks",
-    "All of these have the [`former_code`](keys.md#findingjson) `run.not-as-set-up`, and in the log the `event` "
-    "`not as set up`.",
+    "In the log, all of these have the `event` `not as set up`.",
     [
         ("attach.weights-replaced", "the network's initial weights replace weights that seem trained"),
         ("attach.constants-differ", "a buffer or another constant of the model differs from the founder's"),

@@ -38,7 +38,6 @@ _HEAD = """# Keys of JSON
 
 This page lists every key of a status, a result, a history, a summary, a report and a study's estimates.
 `scripts/docs reference` writes it from the types in `p2pnode/outputs/`. A key that is marked as optional may be absent.
-A renamed key also appears under its former name, such as `aggregated` under `mixed` and `included` under `kept`.
 `a.b` is the key `b` of the object `a`, or of each object in the list `a`."""
 
 _IN_PLACE = {

@@ -5,11 +5,7 @@ from collections.abc import Mapping, Sequence
 from types import UnionType
 from typing import Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
 
-from p2pnode import compat
 from p2pnode.system.json_text import dump_json
-
-FORMER = {**compat._STATUS, "left_out": "excluded"}
-"""The former name of a key → its present one. An output may have both, with the same value."""
 
 
 def mismatches(value, kind):
@@ -28,7 +24,7 @@ def _mismatches(value, kind, path):
         for key, one in value.items():
             if key in hints:
                 yield from _mismatches(one, hints[key], f"{path}.{key}")
-            elif FORMER.get(key) not in value or value[FORMER[key]] != one:
+            else:
                 yield f"{path}.{key} is extra"
     elif origin in (dict, Mapping) and isinstance(value, dict):
         for key, one in value.items():

@@ -14,8 +14,6 @@ pytestmark = pytest.mark.long
 ROOT = Path(__file__).parents[1]
 
 MAY_USE_LOADED_MODULES = {
-    "p2pnode.compat.modules": "serves a moved module under its former path",
-    "p2pnode.compat.toplevel": "adds the former names",
     "p2pnode.node.final_weights.pretrained": "finds peft, which made the model",
     "p2pnode.system.start_directory": "finds the script's file",
     "p2pnode.testbed.testnet.fork_server": "lists what a task has imported",

@@ -108,7 +108,7 @@ def test_image_is_built_again_only_if_a_gathered_file_changes(clone):
         ("P2PNODE_GRUP=7", "P2PNODE_GRUP is no setting"),
         ("export P2pnode_group=7", "as P2PNODE_GROUP"),
         ("G\0P\0U\0", "UTF-16"),
-        ("gpu = all", "as GPU"),
+        ("gpu = all", "gpu is no setting"),
         ("# a remark\rP2PNODE_GROUP=7", "carriage return"),
     ],
 )

@@ -51,7 +51,7 @@ def build_wheel(folder):
     return wheel
 
 
-def test_wheel_from_a_zip_file_without_links_has_every_module(tmp_path):
+def test_wheel_from_a_zip_file_without_links_has_every_module_and_nothing_else(tmp_path):
     for name in ("p2pnode", "protocols", "benchmarks"):
         shutil.copytree(ROOT / name, tmp_path / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     link = tmp_path / "p2pnode" / "protocols"
@@ -62,9 +62,7 @@ def test_wheel_from_a_zip_file_without_links_has_every_module(tmp_path):
     wheel = build_wheel(tmp_path)
     assert wheel.name.startswith(f"p2pnode-{__version__}-")
     assert "p2pnode/protocols/gather.py" in expected
-    benchmarks = {f"p2pnode/compat/tools/{file.relative_to(ROOT)}" for file in ROOT.glob("benchmarks/**/*.py")}
-    former = {"protocols/__init__.py", *benchmarks}
-    assert expected | former <= set(zipfile.ZipFile(wheel).namelist())
+    assert expected == {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
 
 
 def test_empty_packages_of_the_dockerfile_can_be_built(tmp_path):

@@ -43,9 +43,6 @@ def test_core_loads_no_other_module_through_its_packages():
     packages = {name[:end] for name in files() for end, character in enumerate(name) if character == "."}
     others = {name for name in loaded if name.startswith("p2pnode")} - files().keys() - packages
     assert others == {
-        "p2pnode.compat",
-        "p2pnode.compat.modules",
-        "p2pnode.compat.moved",
         "p2pnode.system.start_directory",
     }
 

@@ -10,8 +10,6 @@ registry, which can load a user's code.
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
-from p2pnode import compat
-
 if TYPE_CHECKING:
     from p2pnode.aggregation.apply import AggregationResult, aggregate, aggregate_with_info
     from p2pnode.aggregation.registry import PRE_AGGREGATIONS, RULES, find
@@ -41,7 +39,7 @@ def __getattr__(name: str) -> object:
     for module, names in _PUBLIC_MODULES.items():
         if name in names:
             return resolve_name(f"{__name__}.{module}:{name}")
-    return compat.former_exports(__name__)(name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

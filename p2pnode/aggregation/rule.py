@@ -9,7 +9,6 @@ from importlib import import_module
 from math import ceil, comb, inf
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from p2pnode import compat
 from p2pnode.aggregation import resilience
 from p2pnode.aggregation.resilience import Constant
 from p2pnode.errors import ConfigError
@@ -32,7 +31,6 @@ _AS_STRONG_AS = {"shown": "plain", "direct-echo": "signed-echo"}
 """Other broadcasts, and one of those with the same guarantees for a rule."""
 
 
-@compat.former_fields
 class Inputs(NamedTuple):
     """The number of vectors a rule needs: factor·f + offset for f ≥ 1, and one for f = 0."""
 

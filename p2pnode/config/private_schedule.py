@@ -138,6 +138,3 @@ def of_table(columns: int, noise: float, *, classes: bool, hidden: bool) -> Tole
     if hidden:
         return Tolerance(0.12, 3.0, clip, 400, 512) if classes else Tolerance(0.06, 1.5, clip, 400, 512)
     return Tolerance(0.14, 2.0, clip, 200, 2048) if classes else Tolerance(0.1, 0.3, clip, 200, 2048)
-
-
-Pace = PrivateSteps  # its name in earlier releases

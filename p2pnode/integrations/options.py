@@ -224,6 +224,3 @@ class Run:
             text = f'the validation has no loss, so the network judges by {shown}, and calls that "loss"'
             self.network.warn(Finding("attach.validation-without-loss", "note", text))
         return {**metrics, "loss": float(metrics[judge.metric]) * (-1 if judge.higher else 1)}
-
-
-Wish = BestModelOption  # its name in earlier releases

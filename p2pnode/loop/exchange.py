@@ -389,6 +389,3 @@ class AttachSession:
         if self.position.state != State.FINISHED:
             self.position = self.position._replace(state=State.STOPPED)
             self.backend.stop()
-
-
-Exchange = AttachSession  # Earlier releases used this name.

@@ -171,6 +171,3 @@ class Backend:
 
     def stop(self) -> None:
         """Stops the backend and releases all that it holds. It may be called in any state, and more than once."""
-
-
-Site = Backend  # Earlier releases used this name.

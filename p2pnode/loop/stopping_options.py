@@ -67,6 +67,3 @@ class StoppingOptions:
                 "the script stops early, but the network takes all its rounds. A site that stops no longer contributes",
                 remedy="create the network with --stop-after",
             )
-
-
-Wishes = StoppingOptions  # Earlier releases used this name.

@@ -6,9 +6,9 @@ from pathlib import Path
 import numpy as np
 from pydantic import BaseModel, ValidationError
 
-from p2pnode import compat
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import RESULTS
+from p2pnode.legacy.keys import present_history
 from p2pnode.monitoring.history import ExchangeSnapshot, Step
 from p2pnode.outputs.history import EvaluationJson
 from p2pnode.protocols.header import PeerId
@@ -73,7 +73,7 @@ def read_history(path: Path, names: Sequence[str]) -> tuple[list[Step], list[Eva
     """
     values = RESULTS.content(read_json(path, RESULTS_BYTES_MAX, "make it readable", "delete it"), path)
     try:
-        earlier = _History.model_validate(compat.upgrade_history(values))
+        earlier = _History.model_validate(present_history(values))
         steps = []
         for one in earlier.steps:
             views = (None if each is None else each.among(earlier.members, names) for each in one.exchanges)

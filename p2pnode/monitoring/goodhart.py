@@ -171,6 +171,3 @@ def _tail_index(measures: Numbers, goals: Numbers) -> float | None:
     if largest[-1] <= ROUNDING * np.ptp(measures) or largest[0] == largest[-1]:
         return None
     return float(1 / np.log(largest[:-1] / largest[-1]).mean())
-
-
-Verdict = GoodhartVerdict  # its name in earlier releases

@@ -43,7 +43,7 @@ from p2pnode.system.user_text import printable
 Log = structlog.typing.FilteringBoundLogger
 
 NOT_AS_SET_UP = "run.not-as-set-up"
-"""The code of the event "not as set up". Warnings of `attach` have codes of their own, and this as `former_code`."""
+"""The code of the event "not as set up". Warnings of `attach` have codes of their own."""
 
 OPENED = "run opened"
 """The event with which a process names the network of all its further lines."""
@@ -140,8 +140,7 @@ def finding_of(event: Mapping[str, object]) -> Finding | None:
         return None
     message = ": ".join(str(event[key]) for key in _TEXTS if event.get(key) is not None) or event.get("event")
     found = Finding.of(str(event.get("code") or code_of("run", event.get("event"))), "note", message)
-    remedy, former_code = found.remedy or str(event.get("remedy") or ""), str(event.get("former_code") or "")
-    return replace(found, remedy=remedy, former_code=former_code)
+    return replace(found, remedy=found.remedy or str(event.get("remedy") or ""))
 
 
 def times_of(event: Mapping[str, object]) -> int:
@@ -280,7 +279,6 @@ class _Tee:
                     key: printable(for_machine(value)) if isinstance(value, str) else value
                     for key, value in fields.items()
                 }
-                shown.pop("former_code", None)  # Only programs need it.
                 if "network" in shown:
                     shown["network"] = network_name(shown["network"])
                 print(self._text(None, "", shown), file=sys.stderr, flush=True)

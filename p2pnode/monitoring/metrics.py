@@ -12,7 +12,6 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoM
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from p2pnode import compat
 from p2pnode.outputs.status import StatusJson
 from p2pnode.protocols.faults import Fault
 
@@ -39,13 +38,7 @@ class _StatusCollector(Collector):
         self._status = status
 
     def collect(self) -> Iterator[Metric]:
-        former_names = {present: former for former, present in compat.METRICS.items()}
-        for family in families(self._status):
-            yield family
-            if former := former_names.get(family.name):
-                alias = Metric(former, f"The former name of {family.name}.", family.type)
-                alias.samples = [one._replace(name=one.name.replace(family.name, former)) for one in family.samples]
-                yield alias
+        return families(self._status)
 
 
 def _node_metrics(status: StatusJson) -> Iterator[Metric]:

@@ -106,12 +106,12 @@ def _own_words(finding: Finding) -> str:
 
 def _event_of(finding: Finding) -> str:
     """Return the words of the log's event for a finding, such as "rounds missed" for `run.rounds-missed`."""
-    return (finding.former_code or finding.code).partition(".")[2].replace("-", " ")
+    return finding.code.partition(".")[2].replace("-", " ")
 
 
 def _findings_in(result: ResultJson) -> Iterator[Finding]:
     for one in result.get("findings", ()):  # the result outlasts the log
-        yield Finding(one["code"], one["verdict"], one["text"], one["remedy"], former_code=one.get("former_code", ""))
+        yield Finding(one["code"], one["verdict"], one["text"], one["remedy"])
     for note in result.get("data_notes", ()):
         yield Finding.of("run.data", "note", note)
     yield from findings_of(account_in(result), result.get("name"), finished=True).values()

@@ -11,7 +11,6 @@ from typing import NoReturn
 
 from aiohttp import web
 
-from p2pnode import compat
 from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError
 from p2pnode.monitoring.dashboard import add_page, since_of
@@ -96,7 +95,7 @@ class AdminServer:
         self._status, self._history, self._not_ready_reason = _unavailable, lambda _: {}, lambda: "stopped"
 
     async def _get_status(self, request: web.Request) -> web.Response:
-        answer = compat.with_former_keys(status := self._status())
+        answer = dict(status := self._status())
         if "headlines" in request.query:
             from p2pnode.monitoring.headlines import Observation, headlines  # Only the page asks for them.
 
@@ -114,7 +113,7 @@ class AdminServer:
     async def _get_history(self, request: web.Request) -> web.Response:
         # In a thread: the full history of a hundred members takes some 90 ms.
         since = since_of(request)
-        text = await asyncio.to_thread(lambda: dump_json(compat.with_former_history_keys(self._history(since))))
+        text = await asyncio.to_thread(lambda: dump_json(self._history(since)))
         return web.json_response(text=text)
 
     async def _get_health(self, _: web.Request) -> web.Response:

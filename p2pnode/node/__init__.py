@@ -4,7 +4,3 @@
 `steps` and `rounds` are the two engines. Each decides in `*_engine`, acts in the event loop in `*_driver`, and computes
 in a thread in `*_worker`.
 """
-
-from p2pnode import compat
-
-__getattr__ = compat.former_exports(__name__)

@@ -9,5 +9,4 @@ modules here import only the standard library, `p2pnode.findings` and each other
 - A type whose docstring is "`module.Class` as JSON." has the fields of that dataclass, whose "Args" describe them.
 - A type describes what this release writes. `NotRequired` marks a key that this release sometimes leaves out.
 - An earlier release lacks the newer keys, so read these with `get` where a file or a node may be of one.
-- The former names of keys are not listed. `p2pnode.compat` adds them when the JSON is written.
 """

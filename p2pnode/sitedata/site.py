@@ -308,6 +308,3 @@ class SiteData:
                 "all members together. Remedy: create the network with the true average"
             )
         return found
-
-
-Site = SiteData  # its name in earlier releases

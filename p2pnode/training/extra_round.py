@@ -51,6 +51,3 @@ def joined(first: ExtraRound | None, second: ExtraRound | None) -> ExtraRound | 
 
 def _slices(lengths: Sequence[int]) -> list[slice]:
     return [slice(*ends) for ends in pairwise(accumulate(lengths, initial=0))]
-
-
-Opening = ExtraRound  # Earlier releases used this name.

@@ -17,14 +17,11 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from p2pnode import compat
 from p2pnode.config.recipe import require_preconditioner
 from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.errors import ConfigError
 from p2pnode.training.parameters.flat_model import require_finite
 from p2pnode.training.trainer import Trainer
-
-__getattr__ = compat.former_exports(__name__)
 
 _COLUMNS = 256
 """Columns of a Hessian that are computed together."""

@@ -12,7 +12,7 @@ INVITE = f"{COMPOSE} run --rm node invite /home/node --name a --address 192.168.
 def test_two_machines_train_and_one_comes_back_after_a_power_cut(engine):
     with lan({"a": "192.168.1.10", "b": "192.168.1.11"}) as machines:
         a, b = machines.values()
-        b.run("mkdir study; printf 'ADMIN=0.0.0.0:7001\\nFILES=study\\n' >> .env")
+        b.run("mkdir study; printf 'P2PNODE_ADMIN=0.0.0.0:7001\\nP2PNODE_FILES=study\\n' >> .env")
         inviting = a.start(f"{INVITE} --recipe consensus --steps 20")
         (line,) = printed_lines(inviting)
         assert line.startswith(f"{COMPOSE} run --rm node join --home /home/node p2pnode1_b_")
@@ -30,7 +30,7 @@ def test_two_machines_train_and_one_comes_back_after_a_power_cut(engine):
         assert a.get(f"{DASHBOARD}/history")["measured"][-1]["accuracy"] > 0.8
         a.run(f"{COMPOSE} exec node p2pnode export /home/node /home/node/model-copy.safetensors")
 
-        b.run(f"{COMPOSE} down; echo ATTACK=alie >> .env")
+        b.run(f"{COMPOSE} down; echo P2PNODE_ATTACK=alie >> .env")
         assert b.podman("volume", "ls", "--quiet").split() == ["p2pnode-lan_home"]
         # With --rm, Podman's service loses the exit code.
         founding = f"{COMPOSE} run node invite /home/node --address 192.168.1.11:7000 --site a"

@@ -65,8 +65,8 @@ def test_views_show_a_stopped_run_and_a_killed_one_and_no_probe_passes(tmp_path,
     for place, state, least in ((home, "stopped", 11), (killed, "died", 5)):
         code, out, _ = call("status", place.path, "--json")
         found = json.loads(out)
-        assert (code, found["run_state"], found["step"] >= least, found["event"]) == (1, state, True, "failed")
-        assert not mismatches({key: found[key] for key in StatusJson.__annotations__}, StatusJson)
+        assert (code, found["run_state"], found["step"] >= least) == (1, state, True)
+        assert not mismatches(found, StatusJson)
         code, out, _ = call("status", place.path)
         assert code == call("status", place.path, "--probe", "live")[0] == 1
         assert out.startswith(

@@ -1,4 +1,4 @@
-"""Each warning of `attach` has a code of its own, and programs still find the code that they all once shared."""
+"""Each warning of `attach` has a code of its own."""
 
 import json
 from types import SimpleNamespace
@@ -11,7 +11,7 @@ from tests.loops import Loop, a_model, homes_for
 COMMON = "run.not-as-set-up"
 
 
-def test_common_code_stays_readable_in_log_result_and_testnet_notes(tmp_path, capsys):
+def test_code_of_a_warning_is_in_log_result_and_testnet_notes(tmp_path, capsys):
     [home] = homes_for(model := a_model(), tmp_path, rounds=1)
     loop = Loop(model)
     with loop.attach(home, keep_best=True) as network:
@@ -20,15 +20,16 @@ def test_common_code_stays_readable_in_log_result_and_testnet_notes(tmp_path, ca
     saved = json.loads(home.result.read_bytes())
     logged = [line for line in events_in(read_log(home.log)) if line["event"] == "not as set up"]
     for found in (logged, saved["findings"][:2], [one.as_json() for one in network.result.findings[:2]]):
-        assert [(one["code"], one.get("former_code"), one["remedy"]) for one in found] == [
-            ("attach.best-not-kept", COMMON, "create the network with --keep-best"),
-            (COMMON, None, "mine"),
+        assert [(one["code"], one["remedy"]) for one in found] == [
+            ("attach.best-not-kept", "create the network with --keep-best"),
+            (COMMON, "mine"),
         ]
-    assert [one.event for one in with_result([], saved)[:2]] == ["not as set up"] * 2, "the log may be gone"
+    assert [one.event for one in with_result([], saved)[:2]] == ["best not kept", "not as set up"], (
+        "the log may be gone"
+    )
     assert script_notes([SimpleNamespace(name="a", home=home)]) == [f"a: {line['reason']}" for line in logged]
     shown = capsys.readouterr().err
     assert "code=attach.best-not-kept" in shown
-    assert "former_code" not in shown
 
 
 def test_testnet_notes_show_the_warnings_of_earlier_releases(tmp_path):

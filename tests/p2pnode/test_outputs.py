@@ -15,10 +15,10 @@ from typing import get_type_hints, is_typeddict
 
 import pytest
 
-from p2pnode import compat, outputs
+from p2pnode import outputs
 from p2pnode.outputs.status import LastMessageJson, MissingPeerJson
 from scripts.reference_outputs import OUTPUTS, described_by, listed, meanings
-from tests.outputs import FORMER, mismatches
+from tests.outputs import mismatches
 
 PACKAGE = Path(outputs.__file__).parents[1]
 MODULES = [import_module(one.name) for one in pkgutil.iter_modules(outputs.__path__, "p2pnode.outputs.")]
@@ -64,7 +64,7 @@ def test_mypy_refuses_a_misspelt_key_of_each_output(tmp_path):
 @pytest.mark.long
 def test_no_reader_gets_a_misspelt_key():
     """mypy accepts any key in `get`. Remedy: correct the key, or add it to `OTHER_KEYS`."""
-    known = {key for kind in TYPES for key in get_type_hints(kind)} | FORMER.keys() | OTHER_KEYS
+    known = {key for kind in TYPES for key in get_type_hints(kind)} | OTHER_KEYS
     asked = [
         (f"{file.relative_to(PACKAGE)}:{call.lineno}", call.args[0].value)
         for file in PACKAGE.rglob("*.py")
@@ -85,7 +85,7 @@ PEER = MissingPeerJson(
 @pytest.mark.parametrize(
     ("value", "wanted"),
     [
-        (compat.with_former_keys(PEER), []),
+        (PEER, []),
         (PEER | {"last_message": {"what": "echo"}}, ["MissingPeerJson.last_message.seconds is missing"]),
         (PEER | {"lates": 1}, ["MissingPeerJson.lates is extra"]),
         (PEER | {"late": 0}, ["MissingPeerJson.late is 0"]),

@@ -1,4 +1,4 @@
-"""What each release wrote and accepted. Add a pair of files for a new release, and never make an old one again.
+"""What each release wrote. Add an archive for a new release, and never make an old one again.
 
 `COMMIT.tar.gz` has homes with throwaway keys, stopped halfway through a run on digits. Those of ed30eb0 and 8267d2e
 are five under `trimmed`, where `e` equivocated. Those of 8ecb17f are four under `consensus`; its `finished` folder has
@@ -11,8 +11,6 @@ keeps accounts; `trimmed`, five members with that recipe's default rule; and in 
 d84338d4 has `rotated`, five members of `trimmed` with the rotated rule and a cooldown; `adam`, four of `consensus`; and
 in `failed` one home whose run has failed, with its log. fab99b31 has `sized`, four members of `consensus` with Adam;
 `chain`, five of `trimmed` with `int4`; and `masks`, five with secure aggregation and tensor sizes.
-`COMMIT.txt` lists the commands, flags, names, settings, signatures and imports, with their defaults.
-`COMMIT.keys` lists what `survey.py` found in the release's output.
 """
 
 import re
@@ -28,7 +26,7 @@ from tests.own_code import modules_as_before  # noqa: F401  a fixture
 pytest.register_assert_rewrite("tests.releases.resuming")
 
 HERE = Path(__file__).parent
-RELEASES = sorted(file.stem for file in HERE.glob("*.txt"))
+RELEASES = sorted(file.name.removesuffix(".tar.gz") for file in HERE.glob("*.tar.gz"))
 
 
 @pytest.fixture(params=RELEASES)
@@ -70,16 +68,3 @@ def homes(frozen, monkeypatch):
         if "shutdown_grace_s" not in (settings := home.config.read_text()):
             home.config.write_text(settings + "linger_s = 1.0\n")
     return found
-
-
-@pytest.fixture
-def facts(release):
-    """The release's lines of some kinds, without the kind."""
-
-    def of(*kinds):
-        lines = (line.partition(" ") for line in (HERE / f"{release}.txt").read_text().splitlines())
-        found = [fact for kind, _, fact in lines if kind in kinds]
-        assert found
-        return found
-
-    return of

@@ -8,12 +8,12 @@ import pytest
 import uvloop
 from safetensors.numpy import save
 
-from p2pnode import compat
 from p2pnode.config.changes import next_genesis
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.site.home import Home
 from p2pnode.legacy.formats import NewerFormat
+from p2pnode.legacy.keys import present_history
 from p2pnode.monitoring.metrics import render_metrics
 from p2pnode.protocols.header import FLOAT32, Header, Slot
 from p2pnode.storage.checkpoint import load_checkpoint
@@ -58,7 +58,7 @@ def test_network_resumes_to_its_end_at_its_own_learning_rate(homes):
         assert "file unusable" not in dict(node._log.events)
         assert (result.steps, set(node.faults.proofs)) == (100, {4})
         assert result.loss == pytest.approx(LOSS, abs=0.002)
-    assert json.loads(homes[0].result.read_text())["mixed"] == results[0].mixed == results[0].aggregated
+    assert json.loads(homes[0].result.read_text())["aggregated"] == results[0].aggregated
     metrics = render_metrics(nodes[0].status())[0].decode()
     assert f'p2pnode_peer_vectors_mixed_total{{peer="b"}} {results[0].aggregated["b"]}' in metrics
 
@@ -150,7 +150,7 @@ def test_model_evidence_and_history_open(frozen, call):
         "e equivocated"
         in call("verify-evidence", home.evidence / "e.equivocated.evidence", "--genesis", home.genesis)[1]
     )
-    last = compat.upgrade_history(json.loads(home.history.read_text()))["steps"][-1]
+    last = present_history(json.loads(home.history.read_text()))["steps"][-1]
     assert last["seconds"]["aggregation"] > 0
     assert len(last["exchanges"][0]["excluded"]) == 5
 

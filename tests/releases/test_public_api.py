@@ -7,15 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode import compat
-from scripts.public_api import entries, fields_of, line_of, members_of, name_in, resolve
+from scripts.public_api import entries, fields_of, line_of, members_of, resolve
 
 ROOT = Path(__file__).parents[2]
 LISTED = {entry.path: entry for entry in entries()}
 
 CHANGED = (
-    "Users rely on the lines of scripts/public_api.txt. Remedy: restore the code, or keep a former name in "
-    "p2pnode/compat. If every earlier use still works, update the line, and run scripts/docs reference"
+    "Users rely on the lines of scripts/public_api.txt. Remedy: restore the code. If every earlier use still works, "
+    "update the line, and run scripts/docs reference"
 )
 UNLISTED = "Remedy: keep these internal, or add them to scripts/public_api.txt and run scripts/docs reference"
 
@@ -59,11 +58,3 @@ def test_name_that_the_manual_or_an_example_uses_is_listed():
     used = {path: file.name for file in files for path in names_used_in(file.read_text())}
     assert {"p2pnode.attach", "p2pnode.taggants.sign"} <= used.keys()
     assert {path: file for path, file in used.items() if path not in LISTED} == {}, UNLISTED
-
-
-def test_name_of_a_release_is_listed_or_is_a_former_name_of_a_listed_one(facts):
-    members = {f"{path}.{name_in(line)}" for path, one in LISTED.items() for line in (*one.attributes, *one.methods)}
-    for path in map(name_in, facts("python", "import")):
-        module, _, name = path.rpartition(".")
-        present = compat.EXPORTS.get(module, {}).get(name, path).replace(":", ".")
-        assert present in LISTED or present in members, f"a release offered {path}, so it must stay listed"

@@ -342,6 +342,3 @@ def staged(offer: Home, terms: Terms) -> Terms:
 def _from_home(file: Path, home: Home) -> str:
     file, folder = file.resolve(), home.path.resolve()
     return str(file.relative_to(folder) if file.is_relative_to(folder) else file)
-
-
-Site = JoiningSite  # its name in earlier releases

@@ -15,7 +15,7 @@ from typing import Annotated, TypedDict
 import typer
 
 from p2pnode.cli import options
-from p2pnode.cli.console import print_findings, print_result, print_status
+from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.found import addresses, admissions
 from p2pnode.cli.found.consent import has_terminal, require_yes
 from p2pnode.cli.found.network_view import NetworkView, NewF, Steps, still_missing
@@ -28,7 +28,7 @@ from p2pnode.config.settings.table import OPTIONS
 from p2pnode.config.site.home import Home, load_member
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.findings import Finding, FindingJson
+from p2pnode.findings import FindingJson
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.node.membership.relay_move import genesis_to_move, move_relay, relay_to_replace
 from p2pnode.node.membership.removals import removals
@@ -233,11 +233,9 @@ def _confirm(network: NetworkView, change: ChangeDocument, prefix: str) -> None:
     """A Byzantine member can search for another change with the same few digits, and deliver that one first."""
     if len(prefix) >= SHORT_DIGITS:
         return
-    if not has_terminal():  # scripts for earlier releases give 8 digits
+    if not has_terminal():
         text = f"{len(prefix)} digits may also fit another change, which a Byzantine member has made for them"
-        remedy = f"check the approved change, and give all {SHORT_DIGITS} digits from now on"
-        print_findings([Finding("members.few-digits", "note", text, remedy)])
-        return
+        raise ConfigError(text, remedy=f"give all {SHORT_DIGITS} digits", code="proposal.few-digits")
     told = "; ".join(describe(network.genesis, change))
     print_status("[bold]proposal[/]", f"{change.digest.hex()[:SHORT_DIGITS]}: {told}")
     require_yes("Do you approve?", "The home stays as it is")

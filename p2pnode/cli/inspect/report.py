@@ -14,7 +14,6 @@ from html import escape
 from pathlib import Path
 from typing import TypeAlias
 
-from p2pnode import compat
 from p2pnode.cli.failures import failure_near, failure_of
 from p2pnode.cli.inspect import (
     estimates_page,
@@ -36,6 +35,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
+from p2pnode.legacy.keys import present_history
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
 from p2pnode.monitoring.members.words import account_in
 from p2pnode.node.endings.last_status import LastStatus
@@ -315,7 +315,7 @@ def _testnet(testnet: TestnetFolder) -> tuple[TestnetReportJson, _Study]:
         "study": found.for_scripts(),
         "summary": summary,
         "histories": {
-            name: as_history(compat.upgrade_history(read_results(home.history, REMEDY)))
+            name: as_history(present_history(read_results(home.history, REMEDY)))
             for name, home in testnet.homes.items()
             if home.history.exists()  # a node that was killed has none
         },

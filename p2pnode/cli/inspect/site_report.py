@@ -11,7 +11,6 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from p2pnode import compat
 from p2pnode.cli.inspect import study
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.disclosure import disclosures
@@ -19,6 +18,7 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
 from p2pnode.legacy.formats import RESULTS
+from p2pnode.legacy.keys import present_history, present_result
 from p2pnode.monitoring.members.words import account_in
 from p2pnode.monitoring.run_warnings import RunWarning, logged_warnings, with_result
 from p2pnode.node.endings.last_status import LastStatus
@@ -69,12 +69,12 @@ def site_report(home: Home, estimates: EstimatesJson | None = None, last: LastSt
         ConfigError: if a file is damaged.
     """
     stored = read_results(home.result) if last is None else last.result
-    result = as_result({compat.FIELDS["Result"].get(key, key): value for key, value in stored.items()})
+    result = as_result(present_result(stored))
     config = NodeConfig.load(home.config) if home.config.exists() else None
     plain = without_folders(home, config)
     result.setdefault("name", home.path.resolve().name if config is None else config.name)
     saved = read_results(home.history) if home.history.exists() else {}
-    history = as_history(compat.upgrade_history(saved)) if "steps" in saved else None
+    history = as_history(present_history(saved)) if "steps" in saved else None
     site: SiteJson | None = None
     study_table = None
     if home.genesis.exists():

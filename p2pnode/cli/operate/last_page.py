@@ -6,10 +6,10 @@ from contextlib import suppress
 
 from aiohttp import web
 
-from p2pnode import compat
 from p2pnode.cli.console import print_status
 from p2pnode.cli.operate.finished import last_known
 from p2pnode.config.site.home import Home
+from p2pnode.legacy.keys import present_history
 from p2pnode.monitoring.server import AdminServer
 from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.outputs.status import StatusJson
@@ -29,7 +29,7 @@ def last_known_server(home: Home) -> AdminServer:
 
     def history(since: int) -> Mapping[str, object]:
         (status, last), stored = known(), about(home.history)
-        stored = compat.upgrade_history(stored) if "steps" in stored else {}
+        stored = present_history(stored) if "steps" in stored else {}
         members = [one["name"] for one in status["account"]["members"]]
         # A node that dies early has saved no history. One that dies later has saved it without proofs and scores.
         none = {"name": status["name"], "members": members, "exchanges": [], "revised": 0}

@@ -7,7 +7,6 @@ from typing import Annotated
 
 import typer
 
-from p2pnode import compat
 from p2pnode.cli import options, rendering
 from p2pnode.cli.console import answer, print_result, print_status
 from p2pnode.cli.operate.finished import FinishedNode, finished_node, last_known
@@ -28,8 +27,6 @@ from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import DIED
 from p2pnode.outputs.status import StatusJson
 from p2pnode.system.json_text import dump_json
-
-__getattr__ = compat.former_exports(__name__)
 
 PROBES = {"live": "/healthz", "ready": "/readyz"}
 
@@ -75,7 +72,7 @@ def doctor(
 
         findings = examine(Home(home), patience, passphrase_prompt(passphrase_file))
     found = [finding.as_json() for finding in findings]
-    print_result([compat.with_former_keys(one) for one in found], lambda _: rendering.findings(found), as_json=as_json)
+    print_result(found, lambda _: rendering.findings(found), as_json=as_json)
     if any(finding.verdict == "bad" for finding in findings):
         raise typer.Exit(EXIT_FAILED)
 
@@ -206,7 +203,7 @@ def status(
 
             serve_last_known(place)
             return
-        if page or not _print_ended(place, node, why, as_json=as_json):
+        if page or not _print_ended(place, node, as_json=as_json):
             raise why from None
         raise typer.Exit(EXIT_FAILED) from None
     if page:
@@ -223,7 +220,7 @@ def _print_status(home: Home, found: StatusJson) -> None:
     answer.print(account_table(account_in(found)))
 
 
-def _print_ended(home: Home, node: FinishedNode | None, why: P2PNodeError, *, as_json: bool) -> bool:
+def _print_ended(home: Home, node: FinishedNode | None, *, as_json: bool) -> bool:
     """Prints the result of a node that does not run, or else its last status. Returns False if it has left neither."""
     if node is not None and not as_json:
         answer.print(Headlines(headlines([node.observation])), soft_wrap=True)
@@ -233,10 +230,7 @@ def _print_ended(home: Home, node: FinishedNode | None, why: P2PNodeError, *, as
     if (known := last_known(home)) is None:
         return False
     if as_json:
-        # Scripts for earlier releases read these keys of a command that has failed.
-        findings = [Finding.of("command.failed", "bad", why).as_json()]
-        former = {"event": "failed", "level": "error", "findings": findings, "error": why.code}
-        print_result({**compat.with_former_keys(known[0]), **former}, str, as_json=True)
+        print_result(known[0], str, as_json=True)
     else:
         _print_status(home, known[0])
     return True

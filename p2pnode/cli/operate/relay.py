@@ -35,9 +35,7 @@ def relay(
             "several. Without it, all callers behind a proxy count as one address."
         ),
     ] = None,
-    certificate: Annotated[
-        Path | None, typer.Option("--certificate", "--cert", help="PEM file of a certificate chain, for wss://.")
-    ] = None,
+    certificate: Annotated[Path | None, typer.Option(help="PEM file of a certificate chain, for wss://.")] = None,
     key: Annotated[Path | None, typer.Option(help="PEM file of its key; default: the same file.")] = None,
     connections: Annotated[
         int, typer.Option(min=4, help="Most connections of sites. A site takes one, and a link four.")

@@ -40,9 +40,7 @@ def run_home(
         str, typer.Option(help="For tests: be Byzantine, with attacks as in `testnet`."), CommaList(key=_setting_of)
     ] = "",
     task: options.UserCode = None,
-    accomplices: Annotated[
-        str, typer.Option("--accomplices", "--liars", help="For tests: the other Byzantine nodes, a list."), CommaList()
-    ] = "",
+    accomplices: Annotated[str, typer.Option(help="For tests: the other Byzantine nodes, a list."), CommaList()] = "",
     passphrase_file: options.PassphraseFile = None,
     log_level: Annotated[str, typer.Option(help=f"Lowest level to show: {', '.join(LEVELS)}.")] = "info",
     log_format: Annotated[str, typer.Option(help="text on standard error, or json on standard output.")] = "text",

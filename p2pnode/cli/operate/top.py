@@ -20,7 +20,6 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from p2pnode import compat
 from p2pnode.cli.operate.finished import FinishedNode, finished_node
 from p2pnode.cli.rendering import ID_DIGITS, few, number
 from p2pnode.cli.rendering.headlines import Headlines
@@ -376,8 +375,8 @@ def _show_live(updates: Iterator[Overview], console: Console) -> None:
 
 def _print(overview: Overview, console: Console, *, as_json: bool) -> None:
     if as_json:
-        nodes = [*map(compat.with_former_keys, overview.rows)]
-        print(dump_json({"at": round(time.time(), 3), "headlines": overview.headlines, "nodes": nodes}), flush=True)
+        line = {"at": round(time.time(), 3), "headlines": overview.headlines, "nodes": overview.rows}
+        print(dump_json(line), flush=True)
     else:
         console.print(Headlines(overview.headlines), soft_wrap=True)
         console.print(table(overview.rows, overview.proven))

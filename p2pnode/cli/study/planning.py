@@ -6,7 +6,6 @@ from typing import Annotated
 
 import typer
 
-from p2pnode import compat
 from p2pnode.cli import options, rendering
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.draft import scripts
@@ -134,7 +133,7 @@ def plan(
     data_dir, start_bytes = None if folder is None else Path(folder), len(spec.start) if spec else 4 * (size or 0)
     estimate = plan(values, nodes, data_dir, rate, own, start_bytes, devices, fits_batch=chosen.local_batch is None)
     estimate["sole_relays"] = relays
-    print_result(compat.with_former_plan_keys(estimate), lambda _: rendering.forecast(estimate), as_json=as_json)
+    print_result(estimate, lambda _: rendering.forecast(estimate), as_json=as_json)
     for relay in relays:
         print_status("[yellow]note[/]", f"the network stops if the relay {relay} does. Remedy: add a second relay")
 

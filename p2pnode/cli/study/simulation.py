@@ -256,6 +256,3 @@ def _simulate(sweep: "Sweep", seeds: range, *, show: bool, as_json: bool) -> Non
         answer.print("\n".join(lines), markup=False, highlight=False, soft_wrap=True)
     if tally.broken:
         raise typer.Exit(EXIT_FAILED)
-
-
-Committee = SimulatedNodes  # its name in earlier releases

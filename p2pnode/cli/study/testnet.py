@@ -544,6 +544,3 @@ def _run(
             again += f". The nodes need `p2pnode relay {plan.out / FOLDER} --listen {url.address}`"
         print_status("[yellow]interrupted[/]", f"{describe_stop(nodes, plan.out)}. {again}")
         raise typer.Exit(EXIT_INTERRUPTED) from None
-
-
-Committee = TestnetNodes  # its name in earlier releases

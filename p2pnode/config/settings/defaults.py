@@ -100,7 +100,7 @@ def note_weights_of_newton(c: Choices, tell: Tell) -> None:
 def steps(c: Choices, tell: Tell) -> int | None:
     """A large testnet of `digits` takes fewer steps than the task, because their cost grows with n² or faster.
 
-    That holds only if the testnet also lowers the batch. Earlier releases ran all others, whose results must stay.
+    That holds only if the testnet chooses the batch: with one of the user's, so few steps may not learn the task.
     """
     is_large = c.facts.colocated and (c.facts.members or 0) > LARGE_TESTNET and not (c.local_batch or c.pad_batch)
     # Slices need a step for each of them, and the schedule of a private run follows its budget.

@@ -6,10 +6,10 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from p2pnode import compat
 from p2pnode.config.genesis import Name
 from p2pnode.config.newton import CELL_PATIENTS_MIN
 from p2pnode.config.settings import Address, Settings, load
+from p2pnode.legacy.keys import present_settings
 from p2pnode.system.access import require_access
 
 Seconds = Annotated[float, Field(gt=0, le=86400)]
@@ -164,7 +164,7 @@ class NodeConfig(Settings):
     log_bytes_max: Annotated[int, Field(ge=2**20)] = 40 * 2**20
     record: bool = False
 
-    _former_names = model_validator(mode="before")(staticmethod(compat.present_settings))
+    _former_names = model_validator(mode="before")(staticmethod(present_settings))
 
     @model_validator(mode="after")
     def _relay_files_have_a_relay(self) -> Self:

@@ -42,7 +42,7 @@ from p2pnode.loop.site import Backend, Position, State
 from p2pnode.loop.weights.live_model import LiveModel, checksum
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
-from p2pnode.monitoring.log import NOT_AS_SET_UP, open_log
+from p2pnode.monitoring.log import open_log
 from p2pnode.monitoring.tensorboard import writing_metrics
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.assembly import ByzantineWrapper
@@ -332,9 +332,7 @@ class NodeThread(Backend):
     def warn(self, warning: Finding) -> None:
         if warning.message not in self._warned:
             self._warned.add(warning.message)
-            # Released scripts look for this event, and for the code that all of these warnings once shared.
-            former = {} if warning.code == NOT_AS_SET_UP else {"former_code": NOT_AS_SET_UP}
-            self._log.warning("not as set up", reason=warning.message, code=warning.code, **former)
+            self._log.warning("not as set up", reason=warning.message, code=warning.code)
 
     def note(self, text: str) -> None:
         self._log.info("guessed", note=text)

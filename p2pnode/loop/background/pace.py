@@ -116,6 +116,3 @@ def steps_left(position: Position, spread: StepsPerRound | None) -> int:
     `spread` is the result of `StepsPerRound.of` for the script.
     """
     return (position.rounds - position.round) * position.local_steps if spread is None else spread.left(position.round)
-
-
-Pace = StepsPerRound  # Earlier releases used this name.

@@ -379,6 +379,3 @@ def _entries(module: nn.Module, *, outermost: bool = True) -> Iterator[nn.Module
     if holder or (outermost and not type(module).__module__.startswith("torch.nn.")):
         for child in nn.Module.children(module):
             yield from _entries(child, outermost=False)
-
-
-Looks = ValidationDetector  # Earlier releases used this name.

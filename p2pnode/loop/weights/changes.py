@@ -63,6 +63,3 @@ class ChangeDetector:
         """Returns all tensors that training changes, including the supposed constants that it was seen to change."""
         constants = self._model.constants if self.drifting else {}
         return [*self._model.changing, *(constants[name] for name in self.drifting)]
-
-
-Watch = ChangeDetector  # Earlier releases used this name.

@@ -169,6 +169,3 @@ def _keep_writes(common: Snapshot, own: Snapshot) -> bool:
             changed, kept = True, own.rows(index, rows)
             kept.copy_(torch.where(now == shown, kept, now))
     return changed
-
-
-View = WeightSwapper  # Earlier releases used this name.

@@ -96,7 +96,3 @@ def place_of(location: str, room: bytes) -> bytes:
 
 def _mac(token: str, challenge: bytes, fields: bytes) -> bytes:
     return hmac.digest(token.encode(), _DOMAIN + challenge + fields, "sha256")
-
-
-Verdict = RelayAnswer  # its name in earlier releases
-Wish = RelayRequest  # its name in earlier releases

@@ -64,9 +64,7 @@ class DisputeDriver(Driver):
                 return False
             case Outvoted(slot):
                 reason = self._count(f"had another state than most of its peers after {_named(slot)}, and takes theirs")
-                self._context.log.warning(
-                    "state fetched", code="run.miscalculated", former_code="run.state-fetched", reason=reason
-                )
+                self._context.log.warning("state fetched", code="run.miscalculated", reason=reason)
             case Tied():
                 self._is_tied = True
                 self._context.threads.spawn(self._end(action))

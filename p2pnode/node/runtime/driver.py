@@ -129,6 +129,3 @@ class Drivers:
     def save_last_state(self, *, finished: bool) -> None:
         for driver in self.all:
             driver.save_last_state(finished=finished)
-
-
-Shell = DriverContext  # Earlier releases used this name.

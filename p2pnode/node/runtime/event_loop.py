@@ -15,7 +15,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from p2pnode import compat
 from p2pnode.arrays.vectors import WireVector, digest_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError, DiskError, Interrupted, LinkError, PeersLeft, WireError
@@ -618,7 +617,7 @@ class NodeRuntime:
             self._log.info("node stops", step=self.core.engine.position.step)
 
     def _save_history(self) -> None:
-        history = dump_json(compat.with_former_history_keys(self.history())).encode()
+        history = dump_json(self.history()).encode()
         with suppress(DiskError):  # the earlier file stays, and it holds only statistics
             replace_file(self.home.history, lambda fd: write_all(fd, history))
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 
-from p2pnode import __version__, compat
+from p2pnode import __version__
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import RunFailed, with_remedy
@@ -70,7 +70,6 @@ _DISK_SPARE_BYTES = 50 * 2**20
 _NO_REPORTS = UsedByPeersJson(counted=None, weight=None, reports=0, problem=None, warning=None)
 
 
-@compat.former_fields
 @dataclass(frozen=True, slots=True)
 class Result:
     """The result of a node's run. Its attributes are the keys of `result.json`, which `ResultJson` describes.
@@ -121,7 +120,7 @@ class Result:
         return self._findings(self._without_findings())
 
     def as_json(self) -> ResultJson:
-        """Returns the content of `result.json`, without the keys of earlier releases."""
+        """Returns the content of `result.json`."""
         values = self._without_findings()
         values["findings"] = [one.as_json() for one in self._findings(values)]
         return values
@@ -169,8 +168,8 @@ class Result:
         }
 
     def save(self, home: Home) -> None:
-        """Write `result.json` durably, with the keys of earlier releases."""
-        text = dump_json(compat.with_former_keys(self.as_json()), indent=2) + "\n"
+        """Write `result.json` durably."""
+        text = dump_json(self.as_json(), indent=2) + "\n"
         replace_file(home.result, lambda fd: write_all(fd, text.encode()))
 
     def record(self, home: Home, genesis: Genesis, *, removed: bool) -> RunRecord:

@@ -20,11 +20,11 @@ from typing import Any, NamedTuple, TypeVar
 import blake3
 from pydantic import BaseModel, Field, NonNegativeFloat, NonNegativeInt
 
-from p2pnode import compat
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import TALLY, NewerFormat
+from p2pnode.legacy.keys import present_result
 from p2pnode.monitoring.earlier_history import read_history
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
@@ -259,8 +259,8 @@ def counts_up_to(home: Home, genesis: Genesis, last_round: int) -> MemberCounts 
 
 def _read_result(path: Path, network: str) -> _Saved:
     """The counts of a finished run. A home of an earlier release has no others."""
-    result = read_json(path, RESULTS_BYTES_MAX, "make it readable")
-    counts = {now: result.get(now, result.get(former, {})) for former, now in compat.FIELDS["Result"].items()}
+    result = present_result(read_json(path, RESULTS_BYTES_MAX, "make it readable"))
+    counts = {key: result.get(key, {}) for key in ("aggregated", "included")}
     return _Saved.model_validate({"network": network, **counts, "seen": result.get("seen"), "totals": result})
 
 
@@ -281,6 +281,3 @@ def _checksum(body: bytes) -> bytes:
 def _write(path: Path, content: Mapping[str, object]) -> None:
     text = dump_json(content) + "\n"
     replace_file(path, lambda fd: write_all(fd, text.encode()))
-
-
-Tally = RunCounts  # its name in earlier releases

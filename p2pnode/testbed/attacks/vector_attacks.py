@@ -17,7 +17,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Generator, Tensor
 
-from p2pnode import compat
 from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
 from p2pnode.protocols.header import Slot
@@ -36,7 +35,6 @@ DRIFT_REACH = 10
 """The length of each of a drift's two parts, in those of the longest honest move."""
 
 
-@compat.former_fields
 @dataclass(frozen=True, slots=True)
 class AttackContext:
     """What a Byzantine node knows when it computes a false vector.

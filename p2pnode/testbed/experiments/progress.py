@@ -75,6 +75,3 @@ class ProgressDisplay:
         self._steps[index] = step
         if index in self._running:
             self._bars.update(self._running[index], completed=step)
-
-
-Watch = ProgressDisplay  # its name in earlier releases

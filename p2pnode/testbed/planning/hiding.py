@@ -69,6 +69,3 @@ def propose_overlap(network: Workload, training: Training, machine: Calibration,
         if training.lr_decay_every:
             settings["lr_decay_every"] = max(1, training.lr_decay_every * recipe.local_steps // local_steps)
     return Proposal(settings, seconds, ratio)
-
-
-Hiding = OverlapAdvice  # its name in earlier releases

@@ -714,6 +714,3 @@ def summary(sweep: Sweep, tally: SweepTotals, began: float) -> SweepJson:
     if not tally.backdoor_rates:
         del result["backdoor_success"]
     return result
-
-
-Tally = SweepTotals  # its name in earlier releases

@@ -7,7 +7,7 @@ from pathlib import Path
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
-from p2pnode.monitoring.log import NOT_AS_SET_UP, events_in, finding_of, read_log
+from p2pnode.monitoring.log import events_in, finding_of, read_log
 from p2pnode.testbed.attacks.registry import ASCENT, BACKDOORS, ON_FALSE_LABELS, ON_THE_DATA, parse
 from p2pnode.testbed.testnet.placement import script_variables
 from p2pnode.testbed.testnet.provider import NodeView, StartOrder, free_ports
@@ -63,7 +63,7 @@ def script_notes(nodes: Iterable[NodeView]) -> list[str]:
     """The nodes' warnings about their script, each once. In a testnet, nobody sees the script's terminal."""
     names: dict[str, list[str]] = {}
     for node in nodes:
-        found = filter(None, map(finding_of, events_in(read_log(node.home.log))))
-        for reason in dict.fromkeys(one.message for one in found if NOT_AS_SET_UP in (one.code, one.former_code)):
+        lines = (line for line in events_in(read_log(node.home.log)) if line.get("event") == "not as set up")
+        for reason in dict.fromkeys(one.message for one in filter(None, map(finding_of, lines))):
             names.setdefault(reason, []).append(node.name)
     return [f"{', '.join(each)}: {reason}" for reason, each in names.items()]

@@ -111,6 +111,3 @@ class DownloadSpeeds:
         The best values are the largest ones if `largest`, and otherwise the smallest.
         """
         return sorted(values, reverse=largest)[self._honest - 1] if len(values) >= self._honest else None
-
-
-Pace = DownloadSpeeds  # Earlier releases used this name.

@@ -276,7 +276,6 @@ def test_only_reports_on_the_final_model_reach_the_result(tmp_path, model, monke
     network.report(loss=torch.tensor(0.5, requires_grad=True), f1=0.75)
     result = json.loads(home.result.read_text())
     assert (result["accuracy"], result["loss"], result["metrics"]) == (None, 0.5, {"f1": 0.75})
-    assert result["mixed"] == result["aggregated"], "a report keeps the keys of the first release"
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ import uvloop
 from prometheus_client.openmetrics import parser as openmetrics
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pnode import compat
 from p2pnode.aggregation.limits import measured_limit
 from p2pnode.monitoring.metrics import render_metrics
 from p2pnode.node.runtime.build import build_node
@@ -199,7 +198,7 @@ def test_dashboard_queries_only_existing_series_and_uses_all():
         chosen = [label for group in groups for label in re.split(", *", group)] + re.findall(r"(\w+)=~", expression)
         assert set(chosen) <= labels, expression
         assert expression.count("(") == expression.count(")")
-    own = {name for name in names if name.startswith("p2pnode_") and name.removesuffix("_total") not in compat.METRICS}
+    own = {name for name in names if name.startswith("p2pnode_")}
     assert own == {name for name in queries if name.startswith("p2pnode_")}
 
 

@@ -143,6 +143,3 @@ def _difference(found: Digests, signed: Digests, *, ties: bool) -> str | None:
         if name in found and digest not in (None, found[name]):
             return f"{name!r} has other values than the members signed"
     return None
-
-
-Verdict = FolderCheck  # its name in earlier releases

@@ -64,6 +64,3 @@ def _digests(data: Payload) -> tuple[tuple[Digest, ...], Payload]:
     """The digests after their number, and the bytes that follow."""
     end = 1 + DIGEST_BYTES * int(data[0])
     return tuple(digest.tobytes() for digest in data[1:end].reshape(-1, DIGEST_BYTES)), data[end:]
-
-
-Toss = CoinRecord  # Earlier releases used this name.

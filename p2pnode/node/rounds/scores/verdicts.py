@@ -307,6 +307,3 @@ def _lacks_most(score: Score, local: Score, initial: Score | None) -> bool:
 def _figures(score: Score) -> str:
     accuracy = score.metrics.get("accuracy")
     return f"loss {score.loss:.4g}" + ("" if accuracy is None else f" and accuracy {accuracy:.3f}")
-
-
-Verdict = ModelVerdict  # its name in earlier releases

@@ -96,7 +96,7 @@ def test_owner_sees_and_approves_what_others_propose(call, rejected, network):
     assert f"proposal {name[:32]}\n  b leaves\n  f = 0 (now 1)\n  note: the network tolerates 0 Byzantine" in out
     assert "steer the model\n  approved by b, c; 2 more must approve\n" in out
     assert "  lr = 0.05 (now 0.1)\n  approved by b; 3 more must approve\n" in out
-    code, out, _ = call("members", "approve", home.path, name[:6].upper())
+    code, out, _ = call("members", "approve", home.path, name[:32].upper())
     assert (code, "b leaves; f = 0 (now 1)\n1 more must approve" in out) == (0, True)
     assert wanted(home) == [one]
     assert "this node has not sent its approval yet" in call("members", "show", home.path)[1]
@@ -139,8 +139,8 @@ def test_few_digits_approve_only_what_the_owner_has_seen(call, network, monkeypa
         assert err.index("b leaves") < err.index("[y/N]")
         assert (call("members", "approve", home.path, name[:8])[0], wanted(home)) == (0, [one])
         assert call("members", "approve", home.path, name[:32])[0] == 0
-    assert "[members.few-digits]" in call("members", "approve", home.path, name[:31])[2]
-    assert "[members.few-digits]" not in call("members", "approve", home.path, name[:32])[2]
+    code, _, err = call("members", "approve", home.path, name[:31])
+    assert (code, "give all 32 digits" in err) == (2, True), "there is no terminal to ask"
 
 
 def test_proposals_with_the_same_first_digits_can_be_told_apart():

@@ -213,7 +213,7 @@ def test_table_is_printed_once_without_a_terminal_and_fails_without_an_answer(tm
     monkeypatch.setattr(top, "node_status", lambda home, patience: STATUS)
     show([Home(tmp_path / "node0")], Console(), 0.05, once=True, as_json=True)
     [line] = capsys.readouterr().out.splitlines()
-    assert json.loads(line)["nodes"][0]["late"] == [LATE | {"said": ECHO}]
+    assert json.loads(line)["nodes"][0]["late"] == [LATE]
     show([Home(tmp_path / "node0")], Console(width=200), 0.05, once=False, as_json=False)
     assert "late node2" in capsys.readouterr().out
 

@@ -11,7 +11,6 @@ import pytest
 import torch
 import uvloop
 
-from p2pnode import compat
 from p2pnode.arrays.vectors import ARRAYS, digest_of, from_wire, to_wire, wire_bytes
 from p2pnode.errors import LinkError, NonFinite
 from p2pnode.network.mesh import Mesh
@@ -405,7 +404,7 @@ def test_history_is_served_during_the_run_and_saved_in_the_home(tmp_path):
         return [driver.history() for driver in drivers]
 
     for me, (home, told) in enumerate(zip(homes, uvloop.run(work()), strict=True)):
-        assert compat.with_former_history_keys(told) == json.loads(home.history.read_text())
+        assert told == json.loads(home.history.read_text())
         assert [step["step"] for step in told["steps"]] == list(range(6))
         assert [one["step"] for one in told["measured"]] == [2, 4, 6]
         assert told["evidence"] == []

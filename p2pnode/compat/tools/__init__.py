@@ -1,1 +1,0 @@
-"""The development tools that the first release ran with `python -m`."""
