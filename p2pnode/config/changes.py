@@ -112,7 +112,7 @@ class ChangeDocument(CanonicalSettings):
 
     @model_serializer(mode="wrap")
     def _write_version(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """`proven` came with version 2. Earlier releases read a change without it."""
+        """Members sign the encoding, so a change without `proven` keeps the one that states no version."""
         values: dict[str, Any] = write(self)
         if values.get("proven"):
             return values | {"version": CHANGE.version}

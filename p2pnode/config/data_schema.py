@@ -220,7 +220,7 @@ class DataSchema(_Sparse):
         if self.hidden and self.model != "mlp":
             raise ValueError('hidden needs model = "mlp"')
         if self.target is None:
-            if self.version > 1:
+            if self._has_options_of_tables:
                 raise ValueError("hidden, group, other, zero, indicator and codes are for tables, which have a target")
             _require_distinct("columns", (column.name for column in self.columns))
             if any(column.categories or column.missing for column in self.columns):
@@ -243,11 +243,15 @@ class DataSchema(_Sparse):
 
     @property
     def version(self) -> int:
-        """The first version of the format that has all settings in use."""
+        """The version that a model's metadata state. The members sign it, so it never changes for a schema."""
         if self.loss is not None:
             return 3
-        later = any(one.other or one.zero or one.indicator or one.codes for one in self.row_columns)
-        return 2 if later or self.hidden or self.group else 1
+        return 2 if self._has_options_of_tables else 1
+
+    @property
+    def _has_options_of_tables(self) -> bool:
+        of_columns = any(one.other or one.zero or one.indicator or one.codes for one in self.row_columns)
+        return bool(of_columns or self.hidden or self.group)
 
     def with_model(self, model: Literal["linear", "mlp"] | None) -> Self:
         """The schema with the present form of this model; None changes nothing."""

@@ -36,7 +36,6 @@ from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import read_json
 
 FORMAT = Format("contributions", 2)
-"""Version 2 has `left_out`. All other records keep version 1, which earlier releases read."""
 
 AGAIN = "get this file again from the member that exported the model, or delete it to check the model alone"
 
@@ -100,8 +99,7 @@ class Contributions(Settings):
         return check(cls, FORMAT.content(read_json(path, _BYTES_MAX, AGAIN, AGAIN), path), path, AGAIN)
 
     def save(self, path: Path) -> None:
-        version = 1 if self.left_out is None else FORMAT.version
-        text = dump_json({"version": version, **self.model_dump()}, indent=2) + "\n"
+        text = dump_json({"version": FORMAT.version, **self.model_dump()}, indent=2) + "\n"
         replace_file(path, lambda fd: write_all(fd, text.encode()))
 
     @property

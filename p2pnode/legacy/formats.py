@@ -36,6 +36,19 @@ class Format:
     name: str
     version: int = 1
 
+    @property
+    def mark(self) -> bytes:
+        """The text `p2pnode NAME VERSION`, with which this release begins a file that is neither JSON nor TOML."""
+        return f"p2pnode {self.name} {self.version}".encode()
+
+    def knows(self, found: object) -> bool:
+        """Returns whether a file states a version that this release can read."""
+        return found in range(1, self.version + 1)
+
+    def is_earlier_mark(self, data: bytes) -> bool:
+        """Returns whether these bytes are the mark of an earlier version."""
+        return any(data == Format(self.name, version).mark for version in range(1, self.version))
+
     def refuse_newer(self, found: object, source: str | Path) -> None:
         """Raises an error if the version that a file states is newer than the one that this release knows.
 
@@ -75,7 +88,7 @@ class Format:
             NewerFormat: if a later release wrote the file. `source` names the file in the message.
         """
         self.refuse_newer(values.get("version"), source)
-        known = values.get("version") in range(1, self.version + 1)
+        known = self.knows(values.get("version"))
         return {key: value for key, value in values.items() if key != "version" or not known}
 
 
@@ -90,7 +103,7 @@ HOME = Format("home")
 JOURNAL = Format("journal", 2)
 PRIVACY = Format("privacy", 3)
 PROPOSALS = Format("proposals")
-RECORDING = Format("recording", 4)
+RECORDING = Format("recording", 5)
 RESULTS = Format("results")
 RUNS = Format("runs")
 SETTINGS = Format("settings")

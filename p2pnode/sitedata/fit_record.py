@@ -22,7 +22,7 @@ from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 FIT = Format("fit", 2)
-"""Of `fit.json`, and of the entry `fit` in the metadata of a model's file. Only one with `held` has version 2."""
+"""Of `fit.json`, and of the entry `fit` in the metadata of a model's file."""
 
 Gap: TypeAlias = Literal["no contrast", "collinear", "separation"]
 Errors: TypeAlias = Literal["model", "sandwich", "cluster"]
@@ -105,12 +105,12 @@ class ModelOutcome(Settings):
 
     @property
     def version(self) -> int:
-        """Returns the oldest version of `FIT` that can hold this outcome."""
+        """Returns the version that a model's metadata state. The members sign it, so it never changes for a model."""
         return 2 if self.held else 1
 
     @model_serializer(mode="wrap")
     def _write_what_is_used(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """The members sign these keys, and those of an earlier release know no `held`."""
+        """The members sign these keys, so they stay the same for a model without `held`."""
         return {key: value for key, value in write(self).items() if value or key != "held"}
 
 
@@ -137,7 +137,7 @@ def read_fit(home: Home, genesis: Genesis) -> FitRecord:
 
 
 def write_fit(home: Home, record: FitRecord) -> None:
-    text = json.dumps({"version": record.model.version, **record.model_dump()}) + "\n"
+    text = json.dumps({"version": FIT.version, **record.model_dump()}) + "\n"
     replace_file(home.fit, lambda fd: write_all(fd, text.encode()))
 
 

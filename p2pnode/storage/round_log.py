@@ -52,8 +52,7 @@ _FIELDS = struct.Struct(f">BQBQ{DIGEST_BYTES}s")
 """The binary layout of a record's head: its kind, step, exchange, and the length and digest of its data."""
 _CHECKSUM_BYTES = 4
 _NAME = re.compile("([0-9]{20})-([0-9a-f]{64})")
-_MARKS = [b"p2pnode rounds %d\n" % version for version in range(1, FORMAT.version + 1)]
-_MARK = _MARKS[-1]
+_MARK = FORMAT.mark + b"\n"
 
 
 class Forgotten(LookupError):
@@ -333,7 +332,8 @@ class RoundLog(RecordFile):
         """
         size, mark = path.stat().st_size, file.readline(2 * len(_MARK))
         FORMAT.refuse_newer_mark(mark, path)
-        found = self._files[first] = _File(len(mark) if mark in _MARKS else 0)
+        is_known = mark == _MARK or FORMAT.is_earlier_mark(mark[:-1])
+        found = self._files[first] = _File(len(mark) if is_known else 0)
         while found.size and (fields := _next_fields(file, size)):
             kind, step, exchange, length, digest = fields
             data = np.fromfile(file, np.uint8, length)

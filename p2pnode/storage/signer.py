@@ -21,13 +21,11 @@ and the journal never forgets them.
 """
 
 import os
-import re
 import secrets
 import struct
 import threading
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,6 +33,7 @@ from p2pnode.config.identity.batch_signatures import sign_batch
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError, disk_errors
 from p2pnode.legacy.formats import JOURNAL
+from p2pnode.legacy.journal import with_networks
 from p2pnode.protocols.header import NETWORK_BYTES, STEP_MAX, Signature, SigningRequest
 from p2pnode.storage.journal import Journal, lost_signatures, read_records
 from p2pnode.storage.recent_signatures import TOKEN_BYTES, RecentSignatures, read_recent, release_recent
@@ -49,9 +48,6 @@ _RESERVED = struct.Struct(f">BQ{TOKEN_BYTES}s")
 in which the process records its statements for the reserved steps.
 """
 _TAG_SIGNED, _TAG_FLOOR, _TAG_KEY, _TAG_NETWORK, _TAG_RESERVED = 1, 2, 3, 4, 5
-
-_NETWORK_OF_STATEMENT = re.compile(b"p2pnode/(?:proposal|echo)/v1\0(.{%d})" % NETWORK_BYTES, re.DOTALL)
-"""This pattern finds the network's hash in a proposal or echo, for journals of format 1, which named no network."""
 
 RECENT_SUFFIX = ".recent"
 """The unflushed file of a node's latest signed statements has the journal's path, but with this suffix."""
@@ -337,8 +333,7 @@ class _Replay:
     Args:
         records: the journal's records after the first one, which holds the public key.
         path: the journal's file.
-        network: the hash of the network to which records of format 1 belong if their statements name none. It is empty
-            if the reader knows no network.
+        network: the hash of the reader's network, for records that name none. It is empty if the reader knows none.
 
     Attributes:
         entries: the signed statements and the floors, in the order of the records.
@@ -357,7 +352,7 @@ class _Replay:
         self.token: bytes | None = None
         self._network, self._reserved_until = network, 0
         try:
-            for record in _migrated(records, network):
+            for record in with_networks(records, network):
                 self._read(record)
             if self.token is not None:
                 left = read_recent(path.with_suffix(RECENT_SUFFIX), self.token)
@@ -430,18 +425,6 @@ def signed_steps(path: Path) -> tuple[bytes, dict[bytes, int]]:
     first, *records = read_records(path) or [b""]
     JOURNAL.refuse_newer_mark(first, path)
     return first[1:], _Replay(records, path).unsigned_steps
-
-
-def _migrated(records: list[bytes], network: bytes) -> list[bytes]:
-    """Convert a journal's records from format 1 to format 2, in memory. Records of format 2 stay as they are.
-
-    Format 1 named no network, so its records applied to every network. After the conversion they apply to each network
-    that their statements name, whatever genesis the home has by now. If no statement names one, they apply to
-    `network`. The next rewrite of the journal stores the result.
-    """
-    unnamed = list(takewhile(lambda record: record[:1] != bytes([_TAG_NETWORK]), records))
-    networks = {found[1] for record in unnamed if (found := _NETWORK_OF_STATEMENT.search(record))} or {network}
-    return [record for one in sorted(networks) for record in (_network(one), *unnamed)] + records[len(unnamed) :]
 
 
 def _key(identity: NodeKey) -> bytes:

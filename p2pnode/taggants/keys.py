@@ -15,7 +15,7 @@ from safetensors.torch import save
 from torch import Tensor
 
 from p2pnode.errors import ConfigError
-from p2pnode.legacy.formats import Format
+from p2pnode.legacy.records import is_for_matching
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.tensors import is_dense
@@ -36,9 +36,6 @@ KEYS_MAX, CLASSES_MAX, NUMBERS_MAX = 1000, 1_000_000, 2**30
 _SALT = 32
 
 _DOMAIN = "p2pnode/taggants/v1"
-
-_FORMAT = Format("keys", 2)
-"""Keys for `matching` are of version 2. A tensor states it, so that earlier releases refuse the file."""
 
 _TENSORS = ("count", "classes", "budget", "low", "high", "probes", "salt")
 
@@ -147,11 +144,9 @@ class Keys:
         """
         tensors = {name: each for name, each in weights.read(path)[0].items() if is_dense(each)}
         method: Method = "pattern"
-        if (version := tensors.get("version")) is not None and (version.dtype, version.shape) == (torch.int64, ()):
-            _FORMAT.refuse_newer(int(version), path)
-            if int(version) == 2:
-                method = "matching"
-                del tensors["version"]
+        if "version" in tensors and is_for_matching(tensors["version"].tolist(), path):
+            method = "matching"
+            del tensors["version"]
         if tensors.keys() != set(_TENSORS) or not _is_valid(keys := cls(**tensors, method=method)):
             raise ConfigError(
                 f"{path}: no keys",

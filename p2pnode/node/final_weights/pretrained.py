@@ -38,10 +38,10 @@ class Description(BaseModel, frozen=True):
         names: a map from each weight's name in the folder to its name in the trained module.
         prefix: the prefix of the model's weight names in the trained module, which may be a wrapper around the model.
         origin: the name or path from which the model was loaded. A path is absolute if its folder was found.
-        misfits: the parameters that keep `from_pretrained` from restoring the model. Only version 2 has any.
+        misfits: the parameters that keep `from_pretrained` from restoring the model.
     """
 
-    version: int = 1
+    version: int = _FORMAT.version
     configs: dict[Literal["config", "generation_config", "adapter_config"], dict[str, Any]]
     names: dict[str, str]
     prefix: str
@@ -155,10 +155,7 @@ def _of_model(model: Any, prefix: str) -> Description:  # noqa: ANN401
     names = {name: prefix + name for name in first.values()}
     # The folder needs each copy that the loader does not tie.
     names |= {name: prefix + first[id(each)] for name, each in copies.items() if id(each) in first and name not in tied}
-    version = 2 if misfits else 1
-    return Description(
-        version=version, configs=configs, names=names, prefix=prefix, origin=_origin(model), misfits=misfits
-    )
+    return Description(configs=configs, names=names, prefix=prefix, origin=_origin(model), misfits=misfits)
 
 
 def _origin(model: Any) -> str:  # noqa: ANN401

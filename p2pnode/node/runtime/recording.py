@@ -29,7 +29,6 @@ from p2pnode.node import events
 from p2pnode.node.assembly import assemble, bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.core_start import CoreStart, RoundsStart
-from p2pnode.node.steps.delivery import may_offer
 from p2pnode.protocols import effects, faults, header
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.rounds import effects as round_effects
@@ -40,11 +39,6 @@ from p2pnode.storage.vector_store import Admission, VectorStore
 from p2pnode.system.user_files import read_lines
 
 LINE_BYTES_MAX = 2**26
-
-FORMAT = f"p2pnode recording {RECORDING.version}"
-
-_EARLIER_FORMATS = ("p2pnode recording 1", "p2pnode recording 2", "p2pnode recording 3")
-"""Their releases neither announced steps nor offered vectors. The first two also timed a round's messages otherwise."""
 
 _INPUTS = {
     "core": ("handle", "admit"),
@@ -117,7 +111,7 @@ def record(
 ) -> None:
     """Write all inputs of a core that is about to run to a file."""
     file = path.open("w", buffering=1, encoding="utf-8")  # a line at a time, so that a crash loses only the last one
-    _write(file, FORMAT, json.loads(genesis.public.model_dump_json()), to_json(start))
+    _write(file, RECORDING.mark.decode(), json.loads(genesis.public.model_dump_json()), to_json(start))
 
     def watch(owner: Any, name: str, method: str) -> None:  # noqa: ANN401
         call: Callable[..., Any] = getattr(owner, method)
@@ -162,16 +156,22 @@ def replay(path: Path) -> Replay:
     """Run the core over a recording, until a decision differs.
 
     Raises:
-        ConfigError: if the file is no recording, or only an earlier release can replay it.
+        ConfigError: if the file is no recording, or another release has made it.
     """
     calls = actions = 0
     with TemporaryDirectory() as folder:
         lines = _lines(path)
         try:
             kind, *head = next(lines)[1]
-            RECORDING.refuse_newer_mark(str(kind).encode(), path)
+            RECORDING.refuse_newer_mark(mark := str(kind).encode(), path)
+            if RECORDING.is_earlier_mark(mark):
+                raise ConfigError(
+                    f"{path}: an earlier release has recorded it",
+                    remedy="replay it with that release",
+                    code="recording.earlier-release",
+                )
+            assert mark == RECORDING.mark
             network, start = head
-            assert kind in (FORMAT, *_EARLIER_FORMATS)
             replayed = _Replayed(check(Genesis, network, str(path)), from_json(start), Path(folder))
         except (StopIteration, AssertionError, KeyError, TypeError, ValueError) as error:
             raise ConfigError(
@@ -184,12 +184,6 @@ def replay(path: Path) -> Replay:
                 continue
             found = to_json(replayed.call(name, method, from_json(arguments), result))
             calls, actions = calls + 1, actions + (len(result) if method == "handle" else 0)
-            if found != result and replayed.has_changed_since(kind):
-                raise ConfigError(
-                    f"{path}: an earlier release has recorded it, and timed its messages otherwise",
-                    remedy="replay it with that release",
-                    code="recording.earlier-release",
-                )
             if found != result:
                 return Replay(calls, actions, (number, *_first_difference(result, found)))
     return Replay(calls, actions)
@@ -224,10 +218,6 @@ class _Replayed:
     def __init__(self, genesis: Genesis, start: CoreStart, folder: Path) -> None:
         recipe, committee = genesis.resolved_recipe, genesis.committee
         self.vectors = _NamedVectors(start, recipe.dtype, recipe.total, folder)
-        self._has_rounds = start.rounds is not None
-        steps = genesis.training.steps
-        offers = recipe.slots(steps) > len(recipe.exchanges) and may_offer(self.vectors.nbytes, chained=False)
-        self._has_new_notices = recipe.consensus is None and (offers or recipe.step_plan(steps).announces_steps)
         self.signer = _RecordedSigner()
         self.partials: PartialTransfers[Any] = PartialTransfers()
         keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])
@@ -246,10 +236,6 @@ class _Replayed:
             scores,
             sign_batch,  # type: ignore[arg-type]
         ).core
-
-    def has_changed_since(self, kind: str) -> bool:
-        """Whether the release that wrote this format may have decided otherwise in this network."""
-        return (self._has_rounds and kind in _EARLIER_FORMATS[:2]) or (self._has_new_notices and kind != FORMAT)
 
     def call(self, name: str, method: str, arguments: Any, result: Any) -> Any:  # noqa: ANN401
         match method:

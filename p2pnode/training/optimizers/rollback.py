@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.legacy.formats import Format
+from p2pnode.legacy.records import upgrade_optimizer_state
 from p2pnode.system.files import write_all
 from p2pnode.training.devices import CPU
 from p2pnode.training.host_copies import each_on_host
@@ -38,7 +39,7 @@ A smaller tensor is serialized with the rest of the state, and a `SavedState` al
 """
 
 _FORMAT = Format("optimizer state", 2)
-"""This is the format of an optimizer's state in a checkpoint. Its version 1 has only the one entry `optimiser`."""
+"""This is the format of an optimizer's state in a checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +152,7 @@ def unpack(entries: Mapping[str, Tensor], *, copied: bool = True) -> tuple[str, 
     def put_back(tensor: Tensor) -> Tensor:
         return next(apart).to(copy=copied).view(tensor.dtype).view(tensor.shape) if tensor.is_meta else tensor
 
-    return saved["settings"], _mapped(saved["state"], put_back)
+    return saved["settings"], _mapped(upgrade_optimizer_state(saved["state"]), put_back)
 
 
 def _mapped(state: State, function: Callable[[Any], Any]) -> State:

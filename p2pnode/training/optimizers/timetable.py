@@ -142,9 +142,7 @@ class Timetable:
 
     def load(self, state: State) -> None:
         """Returns to a `state`. The caller loads the optimizer's groups, which have the rates."""
-        # Version 1 of the format stored a single schedule.
-        saved = state["schedules"] if "schedules" in state else [state["schedule"]]
-        for schedule, of_schedule in zip(self._schedules, saved, strict=False):
+        for schedule, of_schedule in zip(self._schedules, state["schedules"], strict=False):
             schedule.scheduler.load_state_dict(of_schedule)
         self._count_by(self._epoch if self._common is None else state.get("epoch", self._epoch))
         self._number = state["number"]

@@ -3,16 +3,9 @@
 The files hold the module's `state_dict`, so they load without p2pnode. Reading them never runs code. A sparse or
 quantized tensor is stored as several dense tensors, its parts; see `p2pnode.training.parameters.tensors`.
 
-The format has four versions:
-
-1. The file holds every weight under each of its names.
-2. The file holds tied weights once. It holds only a digest of the frozen base, that is, of the frozen parameters that
-   the reader's own model has already. A file gets this version only if that saves `_SAVING_MIN` bytes.
-3. The file is like version 1 or 2, but it stores some tensors in parts.
-4. The file is like any earlier version, but it leaves out the public weights, which each site loads from the pretrained
-   model; see `p2pnode.training.parameters.start_weights`.
-
-Versions 3 and 4 appear only on disk. The readers in this module return the metadata as the writer received them.
+A compact file holds tied weights once, and only a digest of the frozen base, that is, of the frozen parameters that the
+reader's own model has already. A file of initial weights may also leave out the public weights, which each site loads
+from the pretrained model; see `p2pnode.training.parameters.start_weights`.
 """
 
 import json
@@ -31,7 +24,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.legacy.formats import Format
+from p2pnode.legacy.weights import COMPACT, as_compact, from_disk, to_disk
 from p2pnode.system.access import require_access
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.training.host_copies import each_on_host
@@ -72,15 +65,6 @@ The digest stands for tensors that no file holds, so each site keeps its own.
 """
 
 _EXTRA = "_extra_state"
-
-_FORMAT = Format("weights", 4)
-_VERSION, _COMPACT, _IN_PARTS, _WITHOUT_PUBLIC = "weights_version", "2", "3", "4"
-
-_JOINED_VERSION = "weights_version_when_joined"
-"""A file with tensors in parts uses this metadata key for the version that it would state without parts, if any."""
-
-_COMPLETE_VERSION = "weights_version_when_complete"
-"""A file without its public weights uses this metadata key for the version that it would state with them, if any."""
 
 PUBLIC = "public weights"
 """A file that leaves out pretrained weights describes them under this metadata key, by a `Public` in JSON."""
@@ -348,7 +332,7 @@ def in_form_of(
             remedy="restore this file from a backup or a peer",
             code="weights.incomplete-file",
         )
-    form = {name: metadata[name] for name in (_VERSION, BASE, PRESUMED) if name in metadata}
+    form = {name: metadata[name] for name in (COMPACT, BASE, PRESUMED) if name in metadata}
     tensors = {name: trained[name] if name in trained else start[name] for name in names}
     return serialized(tensors, {"format": "pt", **about, **form})
 
@@ -384,7 +368,7 @@ def public_names(metadata: Mapping[str, str], source: Path) -> tuple[str, ...]:
 
 def is_whole(metadata: Mapping[str, str]) -> bool:
     """Returns whether a file with this metadata holds the whole `state_dict`, with all tied and frozen weights."""
-    return _VERSION not in metadata
+    return COMPACT not in metadata
 
 
 def as_whole(metadata: Mapping[str, str]) -> dict[str, str]:
@@ -392,7 +376,7 @@ def as_whole(metadata: Mapping[str, str]) -> dict[str, str]:
 
     The result lacks the format version and the digest of the frozen base.
     """
-    return {name: value for name, value in metadata.items() if name not in (_VERSION, BASE)}
+    return {name: value for name, value in metadata.items() if name not in (COMPACT, BASE)}
 
 
 def content(
@@ -414,7 +398,7 @@ def content(
         return whole, metadata
     if base:
         metadata[BASE] = joint_digest(tensor for name, tensor in once.items() if name in base)
-    return kept, metadata | {_VERSION: _COMPACT}
+    return kept, as_compact(metadata)
 
 
 def serialized(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
@@ -422,15 +406,12 @@ def serialized(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> It
 
     The library's own writer is not used, because it refuses tied weights and orders the metadata at random.
     """
-    if (stored := split(tensors)).keys() != tensors.keys():
-        metadata = {_JOINED_VERSION if name == _VERSION else name: value for name, value in metadata.items()}
-        tensors, metadata = stored, metadata | {_VERSION: _IN_PARTS}
-    if PUBLIC in metadata:
-        metadata = {_COMPLETE_VERSION if name == _VERSION else name: value for name, value in metadata.items()}
-        metadata |= {_VERSION: _WITHOUT_PUBLIC}
+    if has_parts := (stored := split(tensors)).keys() != tensors.keys():
+        tensors = stored
+    metadata = to_disk(metadata, has_parts=has_parts, lacks_public=PUBLIC in metadata)
     # The widest dtypes come first, so that each tensor is aligned to the size of its elements.
     names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))
-    entries: dict[str, object] = {"__metadata__": dict(metadata)}
+    entries: dict[str, object] = {"__metadata__": metadata}
     end = 0
     for name in names:
         tensor = tensors[name]
@@ -556,16 +537,7 @@ def _opened(path: Path) -> tuple[Any, dict[str, str], bool]:
             # Python opens the file first, because `safe_open` does not report why a file cannot be opened.
             pass
         file: Any = safe_open(path, framework="pt")
-        metadata = file.metadata() or {}
-        _FORMAT.refuse_newer(int(metadata.get(_VERSION, 1)), path)
-    if metadata.get(_VERSION) == _WITHOUT_PUBLIC:
-        metadata = _with_version(metadata, _COMPLETE_VERSION)
-    in_parts = metadata.get(_VERSION) == _IN_PARTS
-    return file, _with_version(metadata, _JOINED_VERSION) if in_parts else metadata, in_parts
-
-
-def _with_version(metadata: Mapping[str, str], inner: str) -> dict[str, str]:
-    return {_VERSION if name == inner else name: value for name, value in metadata.items() if name != _VERSION}
+        return file, *from_disk(file.metadata() or {}, path)
 
 
 @contextmanager

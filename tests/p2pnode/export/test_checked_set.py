@@ -47,9 +47,9 @@ def restate(model, **stated):
     proof.model_copy(update={"left_out": left_out}).save(beside(model))
 
 
-def test_only_the_certificate_of_a_model_without_a_site_has_a_new_key_and_version(model):
+def test_only_the_certificate_of_a_model_without_a_site_names_that_site(model):
     main, other = (json.loads(beside(one).read_text()) for one in (model, model_without(model, "b")))
-    assert (main["version"], list(main)) == (1, ["version", "network", "manifest", "signatures", "changes"])
+    assert (main["version"], list(main)) == (2, ["version", "network", "manifest", "signatures", "changes"])
     assert (other["version"], other["left_out"]) == (2, {"member": "b", "main": MAIN.network.hex(), "steps": 30})
 
 

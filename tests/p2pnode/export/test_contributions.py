@@ -221,10 +221,10 @@ def test_member_that_is_left_out_gets_no_warning_and_cannot_be_hidden_or_credite
     assert ("a in 0 of 3 rounds (0%); this run leaves it out" in text, "warning" in text) == (True, False)
     with pytest.raises(ValueError, match="b is left out"):
         Contributions(**values, left_out="b")
-    for one, version in ((record, 2), (hiding, 1)):
+    for one in (record, hiding):
         one.save(file := tmp_path / "record")
         saved = json.loads(file.read_text())
-        assert (saved["version"], "left_out" in saved, Contributions.load(file)) == (version, version == 2, one)
+        assert (saved["version"], "left_out" in saved, Contributions.load(file)) == (2, one is record, one)
 
 
 def test_large_network_shows_the_members_that_counted_least():

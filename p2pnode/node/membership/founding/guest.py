@@ -184,8 +184,6 @@ class Guest:
                 remedy="ask for one that p2pnode made",
                 code="invitation.invalid-offer",
             )
-        if draft.deal is not None and reply.version == 1:  # such a founder draws the circles alone
-            raise Refused("version")
         if (reply.start_bytes > 0) != (reply.start_digest is not None) or (
             reply.start_bytes and draft.training.model is None
         ):
@@ -204,13 +202,8 @@ class Guest:
         return terms
 
     async def past(self, terms: Terms, own: dict[str, int], patience_s: float) -> dict[str, int]:
-        """Exchange the steps of common networks. A founder of an earlier release tells none. Raises as `offer`."""
-        try:
-            return (await self._patiently(lambda: self._ask("past", terms, past=own), patience_s)).past
-        except Refused as error:
-            if error.refusal != "version":
-                raise
-            return {}
+        """Exchange the steps of common networks. Raises as `offer`."""
+        return (await self._patiently(lambda: self._ask("past", terms, past=own), patience_s)).past
 
     async def fetch_start(self, terms: Terms, file: Path, patience_s: float, progress: Callable[[int], None]) -> None:
         """Write the initial weights to a file. Raises as `offer`, also if they do not fit or are not as offered."""

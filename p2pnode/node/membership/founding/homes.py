@@ -33,7 +33,6 @@ from p2pnode.system.files import make_folder, replace_file, sync, write_all
 from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_text
 
 FOUNDING = Format("founding", 2)
-"""Version 2 has draws, proposals of other members, and applications. A record without them states version 1."""
 
 _ROLL, _APPLICATION = "roll.json", "application.json"
 
@@ -285,8 +284,7 @@ class Applicant:
         return check(Memory, self._read(path), path) if path.exists() else Memory()
 
     def remember(self, memory: Memory, invited: str | None = None) -> None:
-        is_plain = not (memory.ticket or memory.regrouping or any(seat.pledge for seat in memory.seats))
-        _write_record(self._roll_of(invited), memory, 1 if is_plain else FOUNDING.version)
+        _write_record(self._roll_of(invited), memory)
 
     def _roll_of(self, invited: str | None) -> Path:
         return self._roll if invited is None else self._roll.with_stem(f"roll-{invited}")
@@ -398,8 +396,8 @@ def _edited(text: str, settings: Mapping[str, object]) -> str:
     return edited
 
 
-def _write_record(path: Path, record: Settings, version: int = FOUNDING.version) -> None:
-    _write(path, json.dumps({"version": version, **record.model_dump(mode="json")}, indent=2) + "\n")
+def _write_record(path: Path, record: Settings) -> None:
+    _write(path, json.dumps({"version": FOUNDING.version, **record.model_dump(mode="json")}, indent=2) + "\n")
 
 
 def _write(path: Path, text: str) -> None:

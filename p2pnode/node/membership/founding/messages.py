@@ -2,8 +2,6 @@
 
 They travel inside TLS to the founder's key. They hold no code and no paths. A refusal is a word from a fixed list, so
 the founder cannot put instructions on a site's screen.
-
-A message states version 2 only if it needs that, so that sites with version 1 take part wherever they can.
 """
 
 import asyncio
@@ -17,15 +15,14 @@ from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError, Malformed
+from p2pnode.legacy.formats import Format
 from p2pnode.node.membership.founding.invitation import SECRET_BYTES
 from p2pnode.node.membership.founding.terms import START_BYTES_MAX
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.header import PeerId
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX
 
-VERSION = 2
-
-_OF_VERSION_2 = ("pledge", "share", "lot", "shares", "renewed", "relays", "running", "past")
+FORMAT = Format("founding message", 2)
 
 REQUEST_BYTES_MAX = 2**15
 REPLY_BYTES_MAX = RECORD_FILE_BYTES_MAX
@@ -61,7 +58,7 @@ class Request(Settings):
         past: its steps in the networks that it had with the founder; see `past`.
     """
 
-    version: int = 1
+    version: int = FORMAT.version
     kind: Kind
     secret: Annotated[str, Field(pattern=r"^[0-9a-f]{32}$", repr=False)]
     key: Digest
@@ -99,7 +96,7 @@ class Reply(Settings):
         past: the founder's steps in the networks that it had with the site.
     """
 
-    version: int = 1
+    version: int = FORMAT.version
     refusal: Refusal | None = None
     genesis: dict[str, object] | None = None
     start_bytes: Annotated[int, Field(ge=0, le=START_BYTES_MAX)] = 0
@@ -121,10 +118,7 @@ class OtherVersion(Malformed):
 
 
 def encode(message: Request | Reply) -> bytes:
-    unused = {key for key in _OF_VERSION_2 if not getattr(message, key, None)}
-    if len(unused) < len(_OF_VERSION_2) or getattr(message, "kind", None) == "past":
-        message = message.model_copy(update={"version": VERSION})
-    data = message.model_dump_json(exclude=unused).encode()
+    data = message.model_dump_json().encode()
     return len(data).to_bytes(_LENGTH_BYTES) + data
 
 
@@ -138,7 +132,7 @@ def decode(kind: type[Message], data: bytes) -> Message:
         values = json.loads(data)
         if not isinstance(values, dict):
             raise Malformed("a message is a JSON object")
-        if values.get("version") not in range(1, VERSION + 1):
+        if not FORMAT.knows(values.get("version")):
             raise OtherVersion("a message of another release")
         return check(kind, values, "a message")
     except (ValueError, RecursionError, ConfigError) as error:

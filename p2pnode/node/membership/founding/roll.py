@@ -18,7 +18,7 @@ from p2pnode.config.settings import Settings
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.draw import Ticket, deal_of, lot_of, pledge_of
 from p2pnode.node.membership.founding.invitation import SECRET_BYTES
-from p2pnode.node.membership.founding.messages import MEMBERS_SECRET, VERSION, Kind, Refusal, Reply, Request
+from p2pnode.node.membership.founding.messages import MEMBERS_SECRET, Kind, Refusal, Reply, Request
 from p2pnode.node.membership.founding.regrouping import Regrouping
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import genesis_of
@@ -41,8 +41,8 @@ class Seat(Settings):
     card: Member | None = None
     accepted: Digest | None = None
     confirmed: bool = False
-    pledge: Digest | None = Field(None, exclude_if=lambda one: one is None)
-    share: Digest | None = Field(None, exclude_if=lambda one: one is None)
+    pledge: Digest | None = None
+    share: Digest | None = None
 
     def is_expired(self, now: float) -> bool:
         return self.card is None and now >= self.expires
@@ -69,9 +69,9 @@ class Memory(Settings):
     terms: Digest | None = None
     seats: Annotated[tuple[Seat, ...], Field(strict=False)] = ()
     final: dict[str, object] | None = None
-    ticket: Ticket | None = Field(None, exclude_if=lambda one: one is None)
-    regrouping: Regrouping | None = Field(None, exclude_if=lambda one: one is None)
-    before: Annotated[tuple[Member, ...], Field(strict=False, exclude_if=lambda cards: not cards)] = ()
+    ticket: Ticket | None = None
+    regrouping: Regrouping | None = None
+    before: Annotated[tuple[Member, ...], Field(strict=False)] = ()
 
     @property
     def shares(self) -> tuple[str, ...]:
@@ -176,7 +176,7 @@ class Roll:
     def answer(self, request: Request, now: float) -> Reply:
         seat = self.seat_of(request, now)
         if not isinstance(seat, Seat):
-            return Reply(version=VERSION if seat == "left-out" else 1, refusal=seat)
+            return Reply(refusal=seat)
         if request.kind == "offer":
             self._tell(seat.name, "reads")
             return self._offer()
@@ -211,7 +211,6 @@ class Roll:
         terms = self.terms
         final = self.memory.final if terms.running is None else None
         return Reply(
-            version=1 if terms.draft.deal is None else VERSION,
             genesis=final or terms.draft.model_dump(mode="json"),
             start_bytes=terms.start_bytes,
             start_digest=terms.start_digest,
@@ -238,7 +237,7 @@ class Roll:
             except ConfigError:
                 return Reply(refusal="card")
             if memory.regrouping is not None and self._has_had(genesis):
-                return Reply(version=VERSION, refusal="repeated")
+                return Reply(refusal="repeated")
             if all(one.accepted == self._digest for one in memory.seats):
                 memory = self._closed(memory, genesis)
             self._update(memory)
@@ -258,7 +257,7 @@ class Roll:
     def _reveal(self, seat: Seat, request: Request) -> Reply:
         ticket = self.memory.ticket
         if ticket is None or request.lot != ticket.lot or pledge_of(request.share or "") != seat.pledge:
-            return Reply(version=VERSION, refusal="redrawn")
+            return Reply(refusal="redrawn")
         if seat.share is None:
             self._update(self._drawn(_with(self.memory, seat.model_copy(update={"share": request.share}))))
         return self.progress("reveal")

@@ -29,7 +29,6 @@ from p2pnode.system.user_files import read_json
 from p2pnode.training.parameters import weights
 
 FORMAT = Format("certificate", 2)
-"""Version 2 has `left_out`. All other certificates keep version 1, which earlier releases read."""
 
 _BYTES_MAX = 2**24
 """Enough for 100,000 named weights."""
@@ -108,8 +107,7 @@ class Certificate(Settings):
         return check(cls, FORMAT.content(read_json(path, _BYTES_MAX, missing, _AGAIN), path), path)
 
     def save(self, path: Path) -> None:
-        version = 1 if self.left_out is None else FORMAT.version
-        text = dump_json({"version": version, **self.model_dump()}, indent=2) + "\n"
+        text = dump_json({"version": FORMAT.version, **self.model_dump()}, indent=2) + "\n"
         replace_file(path, lambda fd: write_all(fd, text.encode()))
 
     def networks_from(self, genesis: Genesis) -> list[Genesis]:

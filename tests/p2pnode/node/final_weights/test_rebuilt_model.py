@@ -39,7 +39,7 @@ def write(model, folder):
 
 def assert_restored(model, folder):
     write(model, folder)
-    assert json.loads((folder / "description.json").read_text())["version"] == 1
+    assert json.loads((folder / "description.json").read_text())["misfits"] == []
     torch.testing.assert_close(type(model).from_pretrained(folder / "out")(TOKENS)[0], model(TOKENS)[0])
 
 

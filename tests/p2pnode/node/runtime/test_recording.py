@@ -7,7 +7,6 @@ import signal
 import pytest
 import uvloop
 
-from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.recording import replay
 from p2pnode.testbed.attacks.byzantine_node import byzantine
@@ -57,18 +56,13 @@ def test_changed_decision_is_reported_with_its_line(tmp_path):
     assert json.loads(recorded) != json.loads(found)
 
 
-def test_rounds_that_an_earlier_release_recorded_replay_only_while_they_agree(tmp_path):
-    _, (home,) = found_network(tmp_path, 1, recipe={"name": "consensus"}, steps=2, record=True, shutdown_grace_s=0.1)
-    uvloop.run(build_node(home, LogBook()).run())
-    [file] = home.recordings.iterdir()
-    file.write_text(earlier := file.read_text().replace("p2pnode recording 4", "p2pnode recording 2"))
-    assert replay(file).difference is None
-    file.write_text(earlier.replace('"InspectState"', '"Hurry"', 1))
-    with pytest.raises(ConfigError, match="an earlier release has recorded it"):
-        replay(file)
+def test_recording_of_an_earlier_release_is_refused(tmp_path):
+    (tmp_path / "file").write_text('["p2pnode recording 4", {}, {}]\n')
+    with raises("recording.earlier-release", match="replay it with that release"):
+        replay(tmp_path / "file")
 
 
-@pytest.mark.parametrize("text", ["", "{}\n", '["p2pnode recording 1"]\n', "nonsense\n"])
+@pytest.mark.parametrize("text", ["", "{}\n", '["p2pnode recording 5"]\n', "nonsense\n"])
 def test_file_that_is_no_recording_is_rejected(tmp_path, text):
     (tmp_path / "file").write_text(text)
     with raises("recording.invalid"):

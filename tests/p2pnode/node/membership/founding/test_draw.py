@@ -10,11 +10,11 @@ from p2pnode.config.site.home import Home
 from p2pnode.node.membership.founding.draw import deal_of
 from p2pnode.node.membership.founding.guest import Guest, Refused
 from p2pnode.node.membership.founding.homes import Applicant
-from p2pnode.node.membership.founding.messages import MEMBERS_SECRET, Reply, Request, decode, encode
+from p2pnode.node.membership.founding.messages import MEMBERS_SECRET, Request
 from p2pnode.node.membership.founding.roll import Memory, Roll
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import genesis_of
-from tests.p2pnode.node.membership.founding.test_roll import TERMS, founder
+from tests.p2pnode.node.membership.founding.test_roll import TERMS
 from tests.raising import raises
 
 KEYS = {name: NodeKey.of_seed(name.encode() * 32) for name in "abcdefghij"}
@@ -111,8 +111,5 @@ def test_founder_can_change_nothing_once_it_knows_the_shares(tmp_path, forge):
         drawn(tmp_path, roll_of(), forge)
 
 
-def test_only_a_network_with_circles_needs_the_second_version():
-    offer = encode(founder().ask("offer", "b"))
-    assert decode(Reply, offer[4:]).version == 1
-    assert b"shares" not in offer
+def test_network_with_circles_refuses_a_site_that_pledges_no_share():
     assert roll_of().answer(acceptance("b"), 0).refusal == "version"

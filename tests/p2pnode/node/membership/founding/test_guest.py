@@ -131,7 +131,7 @@ def test_idle_and_garbled_connections_are_dropped_and_keep_no_site_out(founder, 
 
 
 def test_other_release_is_named(founder):
-    founder.roll.answer = lambda *_: Reply(version=messages.VERSION + 1)
+    founder.roll.answer = lambda *_: Reply(version=messages.FORMAT.version + 1)
     with raises("invitation.other-release"):
         founder.asked(lambda guest: guest.offer(0))
 
