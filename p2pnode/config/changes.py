@@ -272,7 +272,7 @@ def expulsion(genesis: Genesis, name: str) -> ChangeDocument:
 def with_proofs(genesis: Genesis, change: ChangeDocument, equivocators: Collection[str]) -> ChangeDocument:
     """Returns the change, naming the proven equivocators that it removes if its lower f depends on them.
 
-    Any other change stays as it is, so that members with an earlier release can read it.
+    Any other change stays as it is.
     """
     if not genesis.recipe.shared_noise or change.f is None or change.f >= genesis.f:
         return change

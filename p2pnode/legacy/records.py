@@ -21,3 +21,10 @@ def is_for_matching(version: object, path: Path) -> bool:
     """
     Format("keys", 2).refuse_newer(version, path)
     return isinstance(version, int) and version == 2
+
+
+def with_stated_layers(schema: dict[str, Any]) -> dict[str, Any]:
+    """Returns the values of a schema's file with the layers of its MLP stated, if version 1 has left them open."""
+    if schema.get("version", 1) == 1 and schema.get("model") == "mlp":
+        return {"hidden": []} | schema
+    return schema

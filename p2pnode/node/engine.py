@@ -84,7 +84,7 @@ class Engine(Protocol):
         """
 
     @property
-    def revision(self) -> int:
+    def change_count(self) -> int:
         """Returns a counter that changes whenever `admit` may accept a vector that it has postponed before."""
 
     # These properties report the node's progress.

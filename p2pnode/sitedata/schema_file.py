@@ -8,6 +8,7 @@ from p2pnode.config.data_schema import HIDDEN, Column, DataSchema
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format
+from p2pnode.legacy.records import with_stated_layers
 from p2pnode.sitedata.wording import listed
 from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_json, read_toml
 
@@ -38,7 +39,8 @@ def load_schema(path: Path) -> DataSchema:
     remedy = "write one with `p2pnode schema`"
     is_json = path.suffix.lower() == ".json"
     values = read_json(path, SETTINGS_BYTES_MAX, remedy) if is_json else read_toml(path, remedy)
-    if values.get("version") in (2, 3) and values.get("model") == "mlp":
+    values = with_stated_layers(values)
+    if values.get("model") == "mlp":
         values.setdefault("hidden", HIDDEN)
     schema = check(DataSchema, SCHEMA.content(values, path), path)
     require_small(schema.row_columns, path)
@@ -67,9 +69,9 @@ def schema_text(schema: DataSchema) -> str:
     tables = [(f"[{name}]", values.pop(name)) for name in ("target", "time", "exposure") if name in values]
     tables += [("[[columns]]", column) for column in values.pop("columns", ())]
     shown = {"model": schema.model, "test_share": schema.test_share} if schema.target else {}
-    has_the_first_mlp = schema.model == "mlp" and not schema.hidden  # later versions take a larger one by default
-    version = 1 if has_the_first_mlp else max(2, schema.version)
-    head = _PREFACE + _entries({"version": version, **shown, **values})
+    if schema.model == "mlp":
+        values["hidden"] = schema.hidden  # An empty list must be stated, since the default is another.
+    head = _PREFACE + _entries({"version": SCHEMA.version, **shown, **values})
     return head + "".join(f"\n{name}\n{_entries(table)}" for name, table in tables)
 
 

@@ -88,7 +88,7 @@ class VectorStore:
         self._read_again: WeakValueDictionary[Digest, WireVector] = WeakValueDictionary()
         self._outcomes: dict[Digest, Vector] = {}
         self._wanted: dict[Digest, _Wanted] = {}
-        self.revision = 0
+        self.change_count = 0
         """This counter grows whenever `admit` may decide differently about a vector that it has postponed."""
         self._admitted: dict[tuple[PeerId, Digest], Slot] = {}
         """The latest slot for which a peer was allowed to send a vector, by peer and digest.
@@ -112,7 +112,7 @@ class VectorStore:
         The caller must not change the array afterwards.
         """
         assert self.fits(vector)
-        self.revision += 1
+        self.change_count += 1
         _keep(self._own, slot, digest, vector)
         if codes is not None:
             self.codes[slot, digest] = codes
@@ -157,7 +157,7 @@ class VectorStore:
 
         It returns True if the store has the vector already, and False if the vector must still arrive.
         """
-        self.revision += 1
+        self.change_count += 1
         _remember(self._announced, header.origin, header)
         _remember(self._admitted, header.origin, header)
         if self._keep_here(header.slot, header.digest):
@@ -176,7 +176,7 @@ class VectorStore:
         wanted = self._wanted.get(digest)
         if wanted is None:
             return None
-        self.revision += 1
+        self.change_count += 1
         wanted.senders.add(peer)
         _remember(self._admitted, peer, wanted.header)
         return wanted.header.slot
@@ -255,7 +255,7 @@ class VectorStore:
         It returns False for such a vector, and True otherwise. The caller must have checked the vector against
         `digest`. `finite` is the result of `is_finite` for the vector, or None if this method must compute it.
         """
-        self.revision += 1
+        self.change_count += 1
         wanted = self._wanted.pop(digest, None)
         if wanted is None and self.get(digest) is not None:
             return True
@@ -269,7 +269,7 @@ class VectorStore:
         """Stores a finite vector that the node has decoded or computed, if it is missing. Returns whether it was."""
         wanted = self._wanted.pop(digest, None)
         if wanted is not None:
-            self.revision += 1
+            self.change_count += 1
             _keep(self._held, wanted.header.slot, digest, vector)
         return wanted is not None
 
@@ -284,7 +284,7 @@ class VectorStore:
             current: the slot that the node is in. The store may evict peers' vectors of earlier slots from memory. With
                 None, it evicts no vector of the slot `before` or a later one.
         """
-        self.revision += 1
+        self.change_count += 1
         if own != self._oldest:
             self._admitted = {sent: slot for sent, slot in self._admitted.items() if slot >= own}
             self._announced = {sent: slot for sent, slot in self._announced.items() if slot >= own}

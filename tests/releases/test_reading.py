@@ -68,13 +68,14 @@ def test_every_home_opens(archive, release, tmp_path, call, output):
         runs = json.loads(output("runs", home, "--json"))["runs"]
         assert runs[-1]["state"] == ENDED.get(str(home.relative_to(tmp_path)), "stopped"), home
         assert json.loads(output("genesis", "show", home, "--json"))["network"] == runs[-1]["network"], home
-        assert json.loads(call("status", home, "--json")[1])["error"] == "node.not-running", home
+        status, has_status = json.loads(call("status", home, "--json")[1]), (home / "status.json").exists()
+        assert (status["run_state"] == runs[-1]["state"]) if has_status else (status["error"] == "node.not-running")
         for run in runs:
             model, report = (tmp_path / f"{number}-{run['run']}.{kind}" for kind in ("safetensors", "html"))
             assert json.loads(output("export", home, model, "--run", run["run"], "--json"))["step"] == run["step"], home
             assert load_file(model)
             code, _, error = call("report", home, "--run", run["run"], "--out", report)
-            if run["state"] == "stopped" and not (home / "status.json").exists():
+            if run["state"] == "stopped" and not has_status:
                 assert "this run has not finished" in " ".join(error.split()), home
             else:
                 assert (code, report.exists()) == (0, True), error

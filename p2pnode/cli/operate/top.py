@@ -431,7 +431,6 @@ def _peers(row: AnsweredRowJson, proven: Collection[str]) -> str:
         "no link to": unlinked,
         "late": {one["peer"]: f" ({one['seconds']:.1f} s)" for one in row["late"] if one["peer"] not in unlinked},
         "banned": dict.fromkeys(row["banned"], ""),
-        "proven": dict.fromkeys(row["evidence"], ""),  # A node of an earlier release lists no proofs for a headline.
     }
     named = {kind: [peer + more for peer, more in peers.items() if peer not in proven] for kind, peers in kinds.items()}
     return "\n".join(f"{kind} {few(peers, most=3)}" for kind, peers in named.items() if peers)

@@ -141,7 +141,7 @@ class RoundEngine:
         return Admission.TAKE if asked else Admission.DISCARD
 
     @property
-    def revision(self) -> int:
+    def change_count(self) -> int:
         # The counter never changes, because `admit` never postpones a vector.
         return 0
 

@@ -350,8 +350,8 @@ class NodeRuntime:
                 self._perform(action)
             for peer in full:
                 self.mesh.pause(peer, peer in self._paused)
-            if self.core.engine.revision != self._offered:
-                self._offered = self.core.engine.revision
+            if self.core.engine.change_count != self._offered:
+                self._offered = self.core.engine.change_count
                 self.mesh.retry()
 
     def _send_usage(self, peer: PeerId, report: Usage) -> None:

@@ -178,8 +178,8 @@ class StepEngine:
         return self._delivery.admit(peer, slot, digest, nbytes)
 
     @property
-    def revision(self) -> int:
-        return self.vectors.revision
+    def change_count(self) -> int:
+        return self.vectors.change_count
 
     @property
     def position(self) -> Slot:

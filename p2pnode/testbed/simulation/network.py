@@ -402,7 +402,7 @@ class SimulatedNetwork:
         if until is not None:
             self._stop(process)
             return
-        if process.core.engine.revision != process.offered:
+        if process.core.engine.change_count != process.offered:
             self._admit_waiting(process)
 
     # Actions.
@@ -582,7 +582,7 @@ class SimulatedNetwork:
 
     def _admit_waiting(self, process: Process) -> None:
         """Offer waiting vectors to the receiver again."""
-        process.offered = process.core.engine.revision
+        process.offered = process.core.engine.change_count
         for peer, link in list(process.incoming.items()):
             if link.waiting and (peer, process.member) not in self.blocked:
                 self._vector_arrives(process, peer, link, link.epoch)

@@ -111,21 +111,21 @@ def test_admission_depends_on_header_sender_and_slot(store, state, peer, slot, a
         lambda store: move(store, LATER, LATER),
     ],
 )
-def test_revision_grows_when_a_waiting_vector_is_no_longer_to_wait(store, change):
+def test_change_count_grows_when_a_waiting_vector_is_no_longer_to_wait(store, change):
     assert store.admit(ORIGIN, NOW, D, NBYTES) is Admission.WAIT
-    before = store.revision
+    before = store.change_count
     change(store)
     assert store.admit(ORIGIN, NOW, D, NBYTES) is not Admission.WAIT
-    assert store.revision > before
+    assert store.change_count > before
 
 
-def test_revision_grows_when_a_peer_is_asked_for_the_vector_that_it_offers(store):
+def test_change_count_grows_when_a_peer_is_asked_for_the_vector_that_it_offers(store):
     store.expect(header())
     assert store.admit(HOLDER, NOW, D, NBYTES) is Admission.WAIT
-    before = store.revision
+    before = store.change_count
     store.ask(D, HOLDER)
     assert store.admit(HOLDER, NOW, D, NBYTES) is Admission.TAKE
-    assert store.revision > before
+    assert store.change_count > before
 
 
 @pytest.mark.parametrize("nbytes", [0, 1, NBYTES - 1, NBYTES + 1, 2**63, -1])

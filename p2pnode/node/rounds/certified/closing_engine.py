@@ -56,8 +56,8 @@ class ClosingEngine:
         return self.steps.admit(peer, slot, digest, nbytes) if of_a_step else admission
 
     @property
-    def revision(self) -> int:
-        return self.steps.revision
+    def change_count(self) -> int:
+        return self.steps.change_count
 
     @property
     def position(self) -> Slot:

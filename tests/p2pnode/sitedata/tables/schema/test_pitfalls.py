@@ -352,7 +352,8 @@ def test_schema_of_the_first_version_keeps_its_mlp(tmp_path):
     for version, hidden in ((1, ()), (2, (64, 64))):
         (tmp_path / "s").write_text(f"version = {version}\n{text}")
         schema = load_schema(tmp_path / "s")
-        assert (schema.hidden, schema.version, f"version = {version}" in schema_text(schema)) == (hidden, version, True)
+        (tmp_path / "again").write_text(schema_text(schema))
+        assert (schema.hidden, schema.version, load_schema(tmp_path / "again")) == (hidden, version, schema)
 
 
 @pytest.mark.parametrize("limit", ["<0.5", ">= 200", "≤.1"])
