@@ -60,7 +60,7 @@ def test_network_resumes_to_its_end_at_its_own_learning_rate(homes):
         assert result.loss == pytest.approx(LOSS, abs=0.002)
     assert json.loads(homes[0].result.read_text())["aggregated"] == results[0].aggregated
     metrics = render_metrics(nodes[0].status())[0].decode()
-    assert f'p2pnode_peer_vectors_mixed_total{{peer="b"}} {results[0].aggregated["b"]}' in metrics
+    assert f'p2pnode_peer_vectors_aggregated_total{{peer="b"}} {results[0].aggregated["b"]}' in metrics
 
 
 def test_genesis_keeps_hash_and_meaning_when_it_is_saved_again(frozen, release):

@@ -91,23 +91,6 @@ def test_history_does_not_block_the_event_loop():
     asyncio.run(work())
 
 
-def test_history_has_the_first_releases_key_too():
-    async def work():
-        history = {"exchanges": [{"excluded": "vectors"}], "steps": [{"exchanges": [None, {"excluded": [0.5]}]}]}
-        server = AdminServer("127.0.0.1:0", dict, history=lambda since: history)
-        await server.start()
-        try:
-            async with aiohttp.ClientSession() as session, session.get(f"http://{server.address}/history") as answer:
-                return await answer.json()
-        finally:
-            await server.stop()
-
-    assert asyncio.run(work()) == {
-        "exchanges": [{"excluded": "vectors", "left_out": "vectors"}],
-        "steps": [{"exchanges": [None, {"excluded": [0.5], "left_out": [0.5]}]}],
-    }
-
-
 def answered(hosts, address="127.0.0.1:0", names=("node0", "Node.Example.org"), path="/status"):
     """(status, text) for requests with these Host headers; None sends none."""
 
