@@ -20,15 +20,10 @@ CODECS = ("int4", "int8", "float32", "sparse")
 
 COORDINATE_RULES = ("trimmed-mean", "median")
 
-JUDGED_RULE, SIZED_RULE = "judged-huber-mean", "sized-huber-mean"
-REMEMBERING_RULES = JUDGED_RULE, SIZED_RULE, "remembering-huber-mean"
-"""The rules that have a state from round to round; see `p2pnode.defence.stages.accounts`."""
+JUDGED_RULE = "judged-huber-mean"
+"""The default rule. It alone has a state from round to round; see `p2pnode.defence.stages.accounts`."""
 
-RULES = (
-    *REMEMBERING_RULES,
-    *("narrow-huber-mean", "group-huber-mean", "huber-mean", "geometric-median", "mean"),
-    *COORDINATE_RULES,
-)
+RULES = (JUDGED_RULE, "huber-mean", "geometric-median", "mean", *COORDINATE_RULES)
 PRE_AGGREGATIONS = ("arc", "nnm", "clip")
 """The parts of a rule that give the same bits on every machine; see `p2pnode.defence.choose`."""
 
@@ -102,19 +97,9 @@ def require_reproducible(rule: Rule) -> None:
     if last == JUDGED_RULE and "nnm" in before:
         raise ConfigError(
             f"rule = {rule.name!r}: nnm mixes the members' updates, so the account of work cannot tell them apart",
-            remedy=f"leave out nnm, or choose nnm+{SIZED_RULE}",
+            remedy="leave out nnm, or choose nnm+huber-mean",
             code="rule.mixes-members",
         )
-
-
-def collusion_risk(rule: str, f: int) -> str | None:
-    """A warning if f colluding members are known to defeat this rule, which a network may have without choosing it."""
-    if rule not in (UNSTATED_RULE, "group-huber-mean") or f <= 1:
-        return None
-    return (
-        f"if the sites' data differ much, {f} colluding members can stop {rule} from learning. "
-        f"Remedy: create a new genesis with --rule {JUDGED_RULE}"
-    )
 
 
 def require_quorums(committee: Committee) -> None:

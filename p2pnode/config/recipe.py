@@ -11,7 +11,6 @@ from p2pnode.aggregation.rule import Rule
 from p2pnode.config.circles import check_circle, resolve_circle
 from p2pnode.config.consensus import (
     JUDGED_RULE,
-    REMEMBERING_RULES,
     Consensus,
     require_quorums,
     require_reproducible,
@@ -349,10 +348,10 @@ def default_patience_max(name: str, patience: float | None, redundancy: int | No
 
 
 def _check_memory(recipe: str, rule: Rule) -> None:
-    if rule.name.endswith(REMEMBERING_RULES) and not rule.is_foreign:
+    if rule.name.endswith(JUDGED_RULE) and not rule.is_foreign:
         raise ConfigError(
             f"rule = {rule.name!r}: its memory needs a common model, and the nodes of {recipe} have none",
-            remedy="choose --recipe consensus, or leave --rule out; narrow-huber-mean is this rule without its memory",
+            remedy="choose --recipe consensus, or leave --rule out; huber-mean is a similar rule without a memory",
             code="rule.needs-consensus",
         )
 

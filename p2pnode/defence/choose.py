@@ -1,17 +1,18 @@
 """Chooses the code for the rule and the revision of a genesis. No other module of the defence reads either of them.
 
-The former variants and the stages of masks are imported on use, so a node with the defaults never loads them.
+Other rules than the default and the stages of masks are imported on use, so a node with the defaults never loads them.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from p2pnode.aggregation import huber
 from p2pnode.aggregation.reproducible import PlainRule
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.round_settings import Consensus, features_of
 from p2pnode.defence.consensus import judged_huber_mean
-from p2pnode.defence.stages import huber, members
+from p2pnode.defence.stages import members
 from p2pnode.defence.stages.accounts import Accounts
 from p2pnode.defence.stages.growth import GrowthCap
 from p2pnode.defence.stages.outer_step import OuterStep
@@ -22,18 +23,12 @@ if TYPE_CHECKING:
     from p2pnode.defence.masked import OpenedSum
     from p2pnode.defence.stages.tensor_norm import TensorNorm
 
-_DEFAULT, _SIZED, _REMEMBERING = "judged-huber-mean", "sized-huber-mean", "remembering-huber-mean"
+_DEFAULT = "judged-huber-mean"
 
 
 def new_accounts(rule: PlainRule, length: int, names: Sequence[str]) -> Accounts | None:
     """Returns the memory with which a rule begins, or None if it has none. `Accounts` describes the arguments."""
-    if rule.name == _DEFAULT:
-        return Accounts(length, names)
-    if rule.name in (_SIZED, _REMEMBERING):
-        from p2pnode.defence.former.accounts import ThreeAccounts, TwoAccounts
-
-        return (ThreeAccounts if rule.name == _SIZED else TwoAccounts)(length, names)
-    return None
+    return Accounts(length, names) if rule.name == _DEFAULT else None
 
 
 def new_cap(rule: PlainRule, settings: Consensus) -> GrowthCap | None:
@@ -51,35 +46,23 @@ def judges_work(rule: PlainRule, f: int) -> bool:
 def apply_rule(rule: PlainRule, updates: Updates, accounts: Accounts | None) -> Aggregate:
     """Aggregates a round by a rule that has passed `p2pnode.config.consensus.require_reproducible`."""
     if rule.before:
-        from p2pnode.defence.former.mixing import clipped_lengths, mixed, nearest_neighbours
+        from p2pnode.defence.pre_aggregation import clipped_lengths, mixed, nearest_neighbours
 
         steps = [nearest_neighbours if name == "nnm" else partial(clipped_lengths, at) for name, at in rule.before]
         updates = mixed(updates, steps)
     if rule.name == _DEFAULT and accounts is not None:
         return judged_huber_mean(updates, accounts)
-    return _apply_former(rule.name, updates, accounts)
+    if rule.name in ("trimmed-mean", "median"):
+        from p2pnode.defence.coordinate_rules import TrimmedMean
 
-
-def _apply_former(name: str, updates: Updates, accounts: Accounts | None) -> Aggregate:
-    from p2pnode.defence.former import rules, weights
-
-    if name == _SIZED and accounts is not None:
-        return rules.sized_huber_mean(updates, accounts)
-    if name == _REMEMBERING and accounts is not None:
-        return rules.remembering_huber_mean(updates, accounts)
-    if name in ("trimmed-mean", "median"):
-        return rules.TrimmedMean(updates, (len(updates.members) - 1) // 2 if name == "median" else updates.f)
-    if name == "mean":
+        return TrimmedMean(updates, (len(updates.members) - 1) // 2 if rule.name == "median" else updates.f)
+    if rule.name == "mean":
         return updates.mean(updates.prior)
     weigh = {
-        _DEFAULT: huber.floored_huber_weights,  # Newton's method runs these three without their memory.
-        _SIZED: huber.floored_huber_weights,
-        _REMEMBERING: huber.floored_huber_weights,
-        "narrow-huber-mean": weights.narrow_huber_weights,
-        "group-huber-mean": weights.group_huber_weights,
+        _DEFAULT: huber.floored_huber_weights,  # Newton's method runs it without its memory.
         "huber-mean": huber.huber_weights,
-        "geometric-median": weights.median_weights,
-    }[name]
+        "geometric-median": huber.median_weights,
+    }[rule.name]
     return updates.mean(weigh(updates.euclidean.products, updates.f, updates.prior))
 
 

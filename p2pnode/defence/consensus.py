@@ -8,8 +8,8 @@ from functools import cache
 
 import numpy as np
 
+from p2pnode.aggregation.huber import floored_huber_weights
 from p2pnode.defence.stages.accounts import Accounts, Weigh, evened
-from p2pnode.defence.stages.huber import floored_huber_weights
 from p2pnode.defence.stages.last_round import limited_in_last_round
 from p2pnode.defence.stages.norms import clipped_again, heading_norm, sizes_norm
 from p2pnode.defence.updates import Aggregate, Pulls, Updates
@@ -17,8 +17,8 @@ from p2pnode.defence.updates import Aggregate, Pulls, Updates
 
 def judged_huber_mean(updates: Updates, accounts: Accounts) -> Aggregate:
     """Returns the aggregate of a round's updates, and enters them into the accounts."""
-    weigh = robust_weights(updates)
-    factors = accounts.enter(updates, weigh, np.ones(len(updates.members)))
+    weigh = _robust_weights(updates)
+    factors = accounts.enter(updates, weigh)
     prior = evened(updates.prior, factors, updates.f)
     weights = weigh(prior, factors)
     aggregate = limited_in_last_round(updates.mean(weights))
@@ -28,7 +28,7 @@ def judged_huber_mean(updates: Updates, accounts: Accounts) -> Aggregate:
     return aggregate
 
 
-def robust_weights(updates: Updates) -> Weigh:
+def _robust_weights(updates: Updates) -> Weigh:
     """Returns the weights of the Huber mean in three norms, as a function of the prior and the standings' factors."""
     products, f = updates.euclidean.products, updates.f
     huber = _cached(lambda prior, factors: floored_huber_weights(products, f, prior * factors, factors))

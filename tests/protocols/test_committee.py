@@ -208,7 +208,7 @@ EXEMPT = {
     ),
     "A robust rule cuts off or selects values by their rank. That defines the rule, and is no quorum.": (
         "p2pnode/aggregation/",
-        *(f"p2pnode/defence/{one}.py" for one in ("stages/huber", "stages/norms", "former/weights", "former/mixing")),
+        *(f"p2pnode/defence/{one}.py" for one in ("stages/norms", "pre_aggregation")),
         "p2pnode/defence/stages/last_round.py SupportedMoves.reader.read",
         "p2pnode/training/local_step.py _median_rule",
         *(f"p2pnode/defence/stages/accounts.py {function}" for function in ("_entries", "excess_of", "_factors")),

@@ -1,4 +1,4 @@
-"""Each released rule and revision computes the bits that release fab99b31 computed, in every round of an attacked run.
+"""Each released rule and revision computes the bits that a release computed, in every round of an attacked run.
 
 Members of one network may run different releases, and a home resumes under a later one. So never change a digest in
 `defence_bits.json`: other arithmetic needs another rule or revision. To add a run, let the release compute its digests:
@@ -16,16 +16,15 @@ import pytest
 
 from tests.releases.defended_runs import consensus, masks, shared_noise, trimmed
 
-REMEMBERING = "sized-huber-mean", "remembering-huber-mean"
-HUBER_MEANS = *REMEMBERING, "narrow-huber-mean", "group-huber-mean", "huber-mean"
+HUBER_MEANS = "judged-huber-mean", "huber-mean"
 RULES = *HUBER_MEANS, "geometric-median", "mean", "trimmed-mean", "median"
-SIZED, ROTATED = {"rule": "sized-huber-mean", "revision": 5}, {"rule": "rotated-trimmed-mean", "revision": 7}
-STEADY = SIZED | {"length": 4200, "steps": 40}
-COPIED = SIZED | {"n": 7, "f": 2, "attack": "copy"}
+JUDGED, ROTATED = {"rule": "judged-huber-mean", "revision": 5}, {"rule": "rotated-trimmed-mean", "revision": 7}
+STEADY = JUDGED | {"length": 4200, "steps": 40}
+COPIED = JUDGED | {"n": 7, "f": 2, "attack": "copy"}
 """Two copies of an honest update shrink the radius to its floor."""
 
 QUICK = [
-    (consensus, SIZED | {"n": 7, "f": 2}),
+    (consensus, JUDGED | {"n": 7, "f": 2}),
     # These three attackers lose weight by their sway, their setback and their winning.
     (consensus, STEADY | {"n": 7, "f": 2, "attack": "push"}),
     (consensus, STEADY | {"n": 4, "attack": "undo"}),
@@ -41,37 +40,34 @@ LONG = [
         (consensus, {"rule": rule, "revision": 5, "n": 7 if f == 2 else 5, "f": f})
         for rule in RULES
         for f in (0, 1, 2)
-        if not (f and rule == "mean") and (rule, f) != ("sized-huber-mean", 2)
+        if not (f and rule == "mean") and (rule, f) != ("judged-huber-mean", 2)
     ),
     *((consensus, {"rule": rule, "revision": 5, "n": 10, "f": 2}) for rule in HUBER_MEANS),
     *(
         (consensus, {"rule": rule, "revision": revision})
-        for rule in (*REMEMBERING, "huber-mean", "trimmed-mean")
+        for rule in ("huber-mean", "trimmed-mean")
         for revision in (1, 2, 3, 4, 6, 7)
     ),
     *(
         (consensus, {"rule": f"{before}+{rule}", "revision": 5})
-        for rule in (*REMEMBERING, "huber-mean", "trimmed-mean")
+        for rule in (*HUBER_MEANS, "trimmed-mean")
         for before in ("arc", "nnm", "clip=0.8", "clip+arc+nnm")
+        if not ("nnm" in before and "judged" in rule)
     ),
-    *(
-        (consensus, {"rule": rule, "revision": 5, "n": 10, "f": 2, "steps": 30, "attack": attack})
-        for rule in REMEMBERING
-        for attack in ("undo", "sensitive")
-    ),
-    *((consensus, SIZED | {"codec": codec}) for codec in ("int8", "float32", "sparse")),
-    *((consensus, SIZED | {"length": length}) for length in (999, 1000, 33000)),
-    *((consensus, SIZED | {"steps": steps}) for steps in (1, 9, 10)),
+    *((consensus, JUDGED | {"n": 10, "f": 2, "steps": 30, "attack": attack}) for attack in ("undo", "sensitive")),
+    *((consensus, JUDGED | {"codec": codec}) for codec in ("int8", "float32", "sparse")),
+    *((consensus, JUDGED | {"length": length}) for length in (999, 1000, 33000)),
+    *((consensus, JUDGED | {"steps": steps}) for steps in (1, 9, 10)),
     (consensus, STEADY | {"attack": "sensitive"}),
-    (consensus, SIZED | {"n": 10, "f": 3}),
-    (consensus, SIZED | {"sizes": False}),
-    (consensus, SIZED | {"outer_momentum": 0.0}),
-    (consensus, SIZED | {"outer_momentum": 0.0, "outer_lr": 0.5}),
-    (consensus, SIZED | {"outer_momentum": 0.8, "outer_lr": 1.2}),
-    (consensus, SIZED | {"local_steps": 2, "outer_momentum": 0.9}),
-    (consensus, SIZED | {"training": {"average_samples": None, "momentum": 0.0}}),
+    (consensus, JUDGED | {"n": 10, "f": 3}),
+    (consensus, JUDGED | {"sizes": False}),
+    (consensus, JUDGED | {"outer_momentum": 0.0}),
+    (consensus, JUDGED | {"outer_momentum": 0.0, "outer_lr": 0.5}),
+    (consensus, JUDGED | {"outer_momentum": 0.8, "outer_lr": 1.2}),
+    (consensus, JUDGED | {"local_steps": 2, "outer_momentum": 0.9}),
+    (consensus, JUDGED | {"training": {"average_samples": None, "momentum": 0.0}}),
     *((consensus, COPIED | {"rule": rule}) for rule in HUBER_MEANS),
-    *((consensus, COPIED | {"rule": rule, "training": {"newton": True}}) for rule in REMEMBERING),
+    (consensus, COPIED | {"training": {"newton": True}}),
     *((masks, {"revision": revision, "sizes": False}) for revision in (2, 3, 4, 5, 6, 7)),
     *((masks, {"revision": 7, "length": length, "attack": "spike", "steps": 6}) for length in (4095, 4096, 33000)),
     (masks, {"revision": 7, "n": 9, "attack": "spike", "steps": 6}),

@@ -6,11 +6,10 @@ from math import sqrt
 import numpy as np
 from torch import Tensor
 
+from p2pnode.aggregation.huber import floored_huber_weights, huber_weights
 from p2pnode.aggregation.rules.coordinate import median
 from p2pnode.aggregation.rules.points import Array, RuleResult, WeightedPoints
 from p2pnode.aggregation.rules.pre_aggregation import shortening
-from p2pnode.defence.former.weights import group_huber_weights, narrow_huber_weights
-from p2pnode.defence.stages.huber import floored_huber_weights, huber_weights
 
 STEPS_MAX = 2_000
 """Weiszfeld's algorithm for the geometric median takes at most this many iterations.
@@ -57,25 +56,8 @@ def huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     return _weighted_by(huber_weights, points, f)
 
 
-def group_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
-    """Return a weighted mean that limits the pull of far points, and also the joint pull of points in one direction.
-
-    So f colluding points cannot simply add up their pulls. `group_huber_weights` computes the weights.
-    """
-    return _weighted_by(group_huber_weights, points, f)
-
-
-def narrow_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
-    """Return a weighted mean that limits the pull of far points and of groups, more tightly than `group_huber_mean`.
-
-    The radius beyond which a point's pull is limited is the (2f+1)-th largest distance from the mean, not the 2f-th.
-    `narrow_huber_weights` computes the weights.
-    """
-    return _weighted_by(narrow_huber_weights, points, f)
-
-
 def floored_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
-    """Return what `remembering-huber-mean` computes while it has lowered no weight.
+    """Return a Huber mean that also limits the joint pull of points in one direction; see `floored_huber_weights`.
 
     It is only the first stage of `judged-huber-mean`. `p2pnode.Aggregator` is the whole rule, with its memory.
     """

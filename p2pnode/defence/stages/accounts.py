@@ -120,10 +120,8 @@ class Accounts:
             members. A network that never changes needs no names.
     """
 
-    rows, standing_min = len(_ROWS), STANDING_MIN
-
     def __init__(self, length: int, names: Sequence[str] = ()) -> None:
-        self._table = np.zeros((self.rows, ROUND_MEMBERS_MAX))
+        self._table = np.zeros((len(_ROWS), ROUND_MEMBERS_MAX))
         self._chance = CHANCE / math.sqrt(max(1, length))
         self._owners = np.zeros(ROUND_MEMBERS_MAX)
         self._owners[: len(names)] = [int.from_bytes(blake3(name.encode()).digest(_OWNER_BYTES)) for name in names]
@@ -151,8 +149,8 @@ class Accounts:
         standings: Array = 1 - self._in_order()[_DEBT]
         return standings
 
-    def enter(self, updates: Updates, weigh: Weigh, prior: Array) -> Array:
-        """Enters a round's updates into the accounts, and returns the factor on each one's weight in this `prior`.
+    def enter(self, updates: Updates, weigh: Weigh) -> Array:
+        """Enters a round's updates into the accounts, and returns the factor on each one's weight.
 
         A round of only 2f+1 updates needs each of them, and may have been filled up with abstaining members. So it
         lowers no weight, and changes no account. Neither does a round with f = 0.
@@ -169,7 +167,7 @@ class Accounts:
             weights = weigh(alike, lowered)
             own[:_DEBT] = _DECAYS * own[:_DEBT] + (1 - _DECAYS) * _entries(*updates.euclidean, weights, f)
             self._judge(own, updates, self._enter_winning(own, updates, weights, alike * lowered))
-            factors = _factors(1 - own[_DEBT], f, prior)
+            factors = _factors(1 - own[_DEBT], f, np.ones(len(members)))
         own[_LOST] = 1 - factors
         own[_ROUNDS] += factors < 1
         own[_LOST_IN_ALL] += own[_LOST]
@@ -192,7 +190,7 @@ class Accounts:
         ]
         # The fourth power makes it useless to exceed a limit. Squares have the same bits everywhere, but `pow` has not.
         allowed, recovered = 1 / np.square(np.square(np.max(excesses, axis=0))), RECOVERY * (1 - own[_DEBT])
-        own[_DEBT] = 1 - np.maximum(np.minimum(allowed, recovered), self.standing_min)
+        own[_DEBT] = 1 - np.maximum(np.minimum(allowed, recovered), STANDING_MIN)
         own[_CAUSE] = np.where(allowed < np.minimum(recovered, 1), np.argmax(excesses, axis=0), own[_CAUSE])
 
     def _in_order(self) -> Array:

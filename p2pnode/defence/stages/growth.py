@@ -12,9 +12,9 @@ import math
 
 import numpy as np
 
+from p2pnode.aggregation.huber import squared_radii
 from p2pnode.aggregation.reproducible import Array, clipping
 from p2pnode.arrays.vectors import Vector
-from p2pnode.defence.stages.huber import squared_radii
 from p2pnode.defence.stages.outer_step import JUMP
 from p2pnode.defence.updates import ShortenedUpdates, Updates
 from p2pnode.updates import kernels

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from p2pnode.aggregation.huber import HUBER_STEPS, Presence, alignment, group_pulls, most_central
 from p2pnode.aggregation.reproducible import Array, clipping, distances_from, total
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
-from p2pnode.defence.stages.huber import HUBER_STEPS, Presence, alignment, group_pulls, most_central
 from p2pnode.defence.updates import Updates
 
 SIZES_ROOM, HEADING_ROOM = 1.5, 2.0
@@ -93,9 +93,9 @@ def clipped_again(
 def _further_clipping(weights: Array, norm: Norm, f: int, prior: Array, presence: Presence) -> Array:
     """Returns the factors on the weights after which no pull exceeds its room in this norm.
 
-    The same limit applies to the pulls of groups; see `grouped_weights`. The pulls are measured from the resulting
-    mean. From the given one, the honest pulls would grow with the distance by which an attacker has moved it, and so
-    would the attacker's room.
+    The same limit applies to the pulls of groups; see `floored_huber_weights`. The pulls are measured from the
+    resulting mean. From the given one, the honest pulls would grow with the distance by which an attacker has moved it,
+    and so would the attacker's room.
     """
     products, room = norm.products, min(norm.room, max(1.0, OUTWEIGHED * (len(prior) - f) / f))
     kept, mean = weights / prior, most_central(products, f)

@@ -9,7 +9,6 @@ import torch
 from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.secure_aggregation import collusion_note
 from p2pnode.defence.stages.accounts import Lowered
@@ -138,8 +137,6 @@ class RoundWorker(Worker):
         learner.computing = self._phases.during("gradient")
         local_steps = config.local_steps or self._recipe.local_steps
         learner.overlap(Overlap(local_steps - 1, self._steps) if genesis.recipe.overlap else None)
-        if risk := collusion_risk(self._recipe.exchanges[0].rule, genesis.f):
-            self._warn_once("weak rule", risk)
         if note := collusion_note(genesis.f, self._recipe.collusion):
             self._warn_once("weak secrecy", note)
         if checkpoint is not None:

@@ -39,7 +39,7 @@ def test_honest_run_loads_no_attack_no_other_command_and_no_unused_feature(call,
     assert [name for name in loaded if name.startswith(("p2pnode.testbed", "p2pnode.taggants"))] == []
     assert loaded & set(MODULES.values()) == {MODULES["run"]}
     assert [name for name in loaded if name.startswith((*ASYNCHRONOUS_ENGINE, *MASKS, *FEATURES))] == []
-    assert "p2pnode.defence.former" not in loaded
+    assert not loaded & {"p2pnode.defence.coordinate_rules", "p2pnode.defence.pre_aggregation"}
     files = {find_spec(name).origin for name in loaded if name.partition(".")[0] == "p2pnode"}
     assert sum(Path(file).read_bytes().count(b"\n") for file in files) <= LOADED_LINES_MAX
 

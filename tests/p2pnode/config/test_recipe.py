@@ -5,7 +5,7 @@ from fractions import Fraction
 import pytest
 
 from p2pnode.aggregation.registry import JUDGED_ROTATED, RULES
-from p2pnode.config.consensus import REMEMBERING_RULES
+from p2pnode.config.consensus import JUDGED_RULE
 from p2pnode.config.recipe import PRECISION_MAX, Exchange, Recipe, build_recipe, contraction
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES, SLICES_MAX
 from p2pnode.errors import ConfigError
@@ -13,7 +13,7 @@ from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from tests.raising import raises
 
 MODEL_RULES = [
-    name for name, rule in RULES.items() if not rule.wants_centre and name not in (*REMEMBERING_RULES, JUDGED_ROTATED)
+    name for name, rule in RULES.items() if not rule.wants_centre and name not in (JUDGED_RULE, JUDGED_ROTATED)
 ]
 """These serve every recipe that exchanges models."""
 

@@ -2,7 +2,7 @@
 
 import re
 
-from p2pnode.config.consensus import REMEMBERING_RULES, REVISION, RULES
+from p2pnode.config.consensus import JUDGED_RULE, REVISION, RULES
 from p2pnode.defence.choose import Stages, new_accounts, stages_of
 from p2pnode.node.rounds.first_model import plain_rule
 from tests.test_architecture import ROOT
@@ -22,5 +22,5 @@ def test_defaults_know_no_name_no_revision_and_no_former_variant():
     assert stages_of(REVISION) == Stages()
 
 
-def test_settings_and_defence_agree_on_the_rules_with_a_memory():
-    assert {name for name in RULES if new_accounts(plain_rule(name), 10, ())} == {*REMEMBERING_RULES}
+def test_settings_and_defence_agree_on_the_rule_with_a_memory():
+    assert {name for name in RULES if new_accounts(plain_rule(name), 10, ())} == {JUDGED_RULE}

@@ -9,10 +9,10 @@ import pytest
 import torch
 from torch import nn
 
-from p2pnode.aggregation import weight_cap
+from p2pnode.aggregation import huber, weight_cap
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import RecipeSettings, Training
-from p2pnode.defence.stages import accounts, growth, huber, last_round, norms, outer_step, sketch, work
+from p2pnode.defence.stages import accounts, growth, last_round, norms, outer_step, sketch, work
 from p2pnode.defence.stages.work import Judge
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee

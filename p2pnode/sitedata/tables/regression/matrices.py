@@ -20,8 +20,8 @@ from statistics import median_high
 
 import numpy as np
 
+from p2pnode.aggregation.huber import median_weights
 from p2pnode.aggregation.reproducible import total
-from p2pnode.defence.former.weights import median_weights
 from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra

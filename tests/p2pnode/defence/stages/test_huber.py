@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
-
 from p2pnode.defence.former.weights import group_huber_weights, median_weights, narrow_huber_weights
-from p2pnode.defence.stages.huber import huber_weights
+
+from p2pnode.aggregation.huber import huber_weights
 
 
 def drawn(f):

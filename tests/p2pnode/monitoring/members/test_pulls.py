@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from p2pnode.aggregation import influence
+from p2pnode.aggregation.huber import huber_weights
 from p2pnode.aggregation.reproducible import distances_from
 from p2pnode.defence.common_model import Contribution
-from p2pnode.defence.stages.huber import huber_weights
 from p2pnode.monitoring.members.pulls import pulls_in_round, pulls_in_step
 
 MEMBERS = range(5)

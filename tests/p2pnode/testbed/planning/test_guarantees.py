@@ -3,7 +3,7 @@
 import pytest
 
 from p2pnode.aggregation import RULES
-from p2pnode.config.consensus import REMEMBERING_RULES
+from p2pnode.config.consensus import JUDGED_RULE
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.recipe_templates import RECIPES
@@ -19,7 +19,7 @@ def status(claim, recipe, n=8, f=1, training=None, **options):
 
 
 def test_three_rules_have_a_proof_of_contraction_and_the_others_still_start():
-    rules = RULES.keys() - {"mean", *REMEMBERING_RULES}
+    rules = RULES.keys() - {"mean", JUDGED_RULE}
     found = {rule: status("contraction", "trimmed", rule=rule) for rule in rules}
     assert {rule for rule in found if found[rule] != "measured"} == {
         "trimmed-mean",

@@ -1,4 +1,4 @@
-"""The further rules of `consensus` that are more than a function of `weights`."""
+"""The rules `trimmed-mean` and `median` in `consensus`, which aggregate each coordinate by itself."""
 
 from collections.abc import Callable
 from functools import partial
@@ -6,13 +6,10 @@ from functools import partial
 import numpy as np
 
 from p2pnode.aggregation import influence
+from p2pnode.aggregation.huber import huber_weights
 from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays.vectors import Vector
-from p2pnode.defence.consensus import robust_weights
-from p2pnode.defence.former.mixing import MixedUpdates
-from p2pnode.defence.stages.accounts import Accounts
-from p2pnode.defence.stages.huber import floored_huber_weights, huber_weights
-from p2pnode.defence.stages.last_round import limited_in_last_round
+from p2pnode.defence.pre_aggregation import MixedUpdates
 from p2pnode.defence.updates import Aggregate, Updates
 from p2pnode.updates import kernels
 from p2pnode.updates.payload import Reader
@@ -22,20 +19,6 @@ SAMPLED_MAX = 2048
 
 The estimate is only reported. The model never depends on it.
 """
-
-
-def sized_huber_mean(updates: Updates, accounts: Accounts) -> Aggregate:
-    """Is `judged_huber_mean` with other accounts. The distance of a lowered member counts in full for each radius."""
-    weigh = robust_weights(updates)
-    factors = accounts.enter(updates, lambda prior, factors: weigh(prior * factors, np.ones(len(prior))), updates.prior)
-    return limited_in_last_round(updates.mean(weigh(updates.prior * factors, np.ones(len(factors)))))
-
-
-def remembering_huber_mean(updates: Updates, accounts: Accounts) -> Aggregate:
-    """Is `sized_huber_mean` without the gradient sizes, the heading and the limit of the last round."""
-    huber = partial(floored_huber_weights, updates.euclidean.products, updates.f)
-    factors = accounts.enter(updates, lambda prior, factors: huber(prior * factors), updates.prior)
-    return updates.mean(huber(updates.prior * factors))
 
 
 class TrimmedMean(Aggregate):

@@ -1,4 +1,7 @@
-"""Computes the Huber mean of q points from their inner products. It limits each point's pull to a radius."""
+"""Computes Huber means and the geometric median of q points from their inner products, with the same bits everywhere.
+
+A Huber mean limits each point's pull to a radius.
+"""
 
 from typing import TypeAlias
 
@@ -10,6 +13,14 @@ HUBER_STEPS = 12
 """The number of reweighting iterations that compute a Huber mean.
 
 With q points of which f are Byzantine, each iteration leaves about f/(q−f) of the remaining error.
+"""
+
+MEDIAN_STEPS = 50
+"""The number of iterations of Weiszfeld's algorithm for the geometric median, which starts from the Huber mean."""
+
+_SMOOTHING = 1e-6
+"""The smallest distance that Weiszfeld's algorithm divides by, as a share of the (f+1)-th largest distance from the
+Huber mean.
 """
 
 Presence: TypeAlias = Array | float
@@ -48,28 +59,7 @@ def huber_weights(products: Array, f: int, prior: Array, presence: Presence = 1.
 
 
 def floored_huber_weights(products: Array, f: int, prior: Array, presence: Presence = 1.0) -> Array:
-    """Returns the weights of the default's Huber mean: `grouped_weights`, with a radius that colluders cannot choose.
-
-    Byzantine points choose their own distances, and can steer the cut of groups onto f honest points, which then lie
-    far from the mean. With one of these 2f distances as the radius, they would pull harder the farther they have drawn
-    the mean, and training could diverge. So the radius is the (2f+1)-th largest distance.
-
-    If f Byzantine points copy an honest one, and q ≤ 3f+1, these f+1 points are the nearest to the mean, and set its
-    radius. The mean then moves onto them, and all other sites are ignored. So the radius is at least half of a typical
-    distance between points: each point's distance to its (f+1)-th nearest neighbour, and of these the (f+1)-th
-    smallest. That is no more than the distance of two honest points.
-    """
-    if f <= 1:
-        return huber_weights(products, f, prior, presence)
-    neighbour = min(f + 1, len(prior) - f - 1)
-    typical = np.sqrt(np.sort(np.sort(squared_distances(products))[:, neighbour])[f])
-    return grouped_weights(products, f, prior, 2 * f + 1, typical / 2, presence)
-
-
-def grouped_weights(
-    products: Array, f: int, prior: Array, rank: int, least: float = 0.0, presence: Presence = 1.0
-) -> Array:
-    """Returns each point's weight in a Huber mean in which points that pull the same way share one limit.
+    """Returns each point's weight in the default's Huber mean, in which points that pull the same way share one limit.
 
     In the plain Huber mean, f equal Byzantine points pull f times as hard as the farthest honest one. But h honest
     updates from different data are nearly orthogonal, and add up to √h lengths or less. So two attackers can cancel ten
@@ -77,17 +67,40 @@ def grouped_weights(
     like one, and any f like √f. Similar honest points count as a group, too. But this cut lowers only f weights, and
     more than f points are honest. No bound on the error is proven.
 
-    The radius is the `rank`-th largest distance from the mean, but at least the (f+1)-th smallest, and at least
-    `least`. The other arguments are those of `huber_weights`, and for f ≤ 1 so is the result.
+    Byzantine points choose their own distances, and can steer the cut of groups onto f honest points, which then lie
+    far from the mean. With one of these 2f distances as the radius, they would pull harder the farther they have drawn
+    the mean, and training could diverge. So the radius is the (2f+1)-th largest distance, but at least the (f+1)-th
+    smallest.
+
+    If f Byzantine points copy an honest one, and q ≤ 3f+1, these f+1 points are the nearest to the mean, and set its
+    radius. The mean then moves onto them, and all other sites are ignored. So the radius is at least half of a typical
+    distance between points: each point's distance to its (f+1)-th nearest neighbour, and of these the (f+1)-th
+    smallest. That is no more than the distance of two honest points.
+
+    The arguments are those of `huber_weights`, and for f ≤ 1 so is the result.
     """
     if f <= 1:
         return huber_weights(products, f, prior, presence)
+    neighbour, rank = min(f + 1, len(prior) - f - 1), max(f, len(prior) - 2 * f - 1)
+    typical = np.sqrt(np.sort(np.sort(squared_distances(products))[:, neighbour])[f])
     weights = most_central(products, f)
     for _ in range(HUBER_STEPS):
         distances = distances_from(products, weights)
-        factors = clipping(distances, max(least, np.sort(presence * distances)[max(f, len(prior) - rank)]))
+        factors = clipping(distances, max(typical / 2, np.sort(presence * distances)[rank]))
         groups = group_pulls(alignment(products, weights, distances), factors * distances, f)
         weights = reweighted(prior * factors, groups, np.sort(presence * groups)[-1 - f])
+    return weights
+
+
+def median_weights(products: Array, f: int, prior: Array) -> Array:
+    """Returns the weights with which the points add up to their geometric median, given their inner products.
+
+    It uses the smoothed Weiszfeld algorithm of RFA (arXiv 1912.13445).
+    """
+    weights = huber_weights(products, f, prior)
+    least = _SMOOTHING * np.sort(distances_from(products, weights))[-1 - f]
+    for _ in range(MEDIAN_STEPS if least else 0):
+        weights = reweighted(prior, distances_from(products, weights), least)
     return weights
 
 
