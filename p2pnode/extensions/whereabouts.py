@@ -10,7 +10,7 @@ from types import FrameType
 from p2pnode.extensions.user_code import is_own_file
 
 _ACTIVITIES = {
-    "p2pnode.system.outlet.": "a print to a paused terminal or a full pipe",
+    "p2pnode.system.streams.": "a print to a paused terminal or a full pipe",
     "torch.utils.data.": "the data loader",
     "p2pnode.training.datasets.read_ahead.": "the data loader",
     "p2pnode.training.datasets.samples.": "the data loader",

@@ -12,9 +12,6 @@ from p2pnode.system.outlet import Outlet, in_event_loop
 _LOGGERS = ("p2pnode", "asyncio", "aiohttp.server")
 """These loggers of Python's `logging` get records in a node's event loop. Their handlers are the program's."""
 
-_RECORD_BYTES = 2**10
-"""A record counts as this many bytes while it waits for a handler."""
-
 
 @contextmanager
 def decoupled_output(console: Console | None) -> Iterator[None]:
@@ -27,12 +24,13 @@ def decoupled_output(console: Console | None) -> Iterator[None]:
     def defer(record: logging.LogRecord) -> bool:
         if not in_event_loop():
             return True
-        outlet.put(partial(logging.getLogger(record.name).handle, record), _RECORD_BYTES)
+        outlet.put(partial(logging.getLogger(record.name).handle, record))
         return False
 
-    with streams.decoupled(keeps_results=console != "json"), ExitStack() as filters:
-        filters.callback(outlet.drain)
+    with streams.decoupled(keeps_results=console != "json"), ExitStack() as cleanup:
+        cleanup.callback(outlet.enqueue_sentinel)
+        cleanup.callback(outlet.drain)
         for logger in map(logging.getLogger, _LOGGERS):
             logger.addFilter(defer)
-            filters.callback(logger.removeFilter, defer)
+            cleanup.callback(logger.removeFilter, defer)
         yield

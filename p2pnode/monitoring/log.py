@@ -20,6 +20,7 @@ import sys
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from io import FileIO, TextIOWrapper
 from logging import LogRecord, makeLogRecord
 from logging.handlers import RotatingFileHandler
@@ -37,7 +38,7 @@ from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.lan_text import for_machine
 from p2pnode.system.network_name import network_name
-from p2pnode.system.outlet import Outlet, has_reader
+from p2pnode.system.outlet import Outlet, has_reader, send
 from p2pnode.system.user_text import printable
 
 Log = structlog.typing.FilteringBoundLogger
@@ -205,7 +206,7 @@ class _File(RotatingFileHandler):
         if self._outlet is None:
             self.handle(makeLogRecord({"msg": line}))
         elif self.stream is not None:
-            self._outlet.send(self.stream.fileno(), f"{line}\n".encode())
+            self._outlet.put(partial(send, self.stream.fileno(), f"{line}\n".encode()))
 
     def doRollover(self) -> None:  # noqa: N802  as the library calls it
         """Saves the warnings of the oldest file, which the library then deletes. On a full disk, they are lost."""

@@ -19,8 +19,8 @@ _WRITE_EVERY_S = 1.0
 _POINTS_MAX = 10_000
 """The points of a longer run are spread evenly over its steps, so that its files stay below about 10 MB."""
 
-_STATUS_BYTES = 2**16
-"""A status counts as this many bytes while it waits for a folder that stalls."""
+_BACKLOG_MAX = 64
+"""At most this many points wait for a folder that stalls."""
 
 _LAST_POINT_S = 5.0
 """A node that ends waits this many seconds for its last point to be written."""
@@ -94,7 +94,7 @@ async def writing_metrics(
         return
     if find_spec("tensorboard") is not None:  # It takes seconds to load, which the last point could not wait for.
         import_module("torch.utils.tensorboard")
-    outlet, scalars, failed = Outlet(), None, False
+    outlet, scalars, failed = Outlet(backlog_max=_BACKLOG_MAX), None, False
 
     def write(point: StatusJson, *, last: bool) -> None:
         nonlocal scalars, failed
@@ -110,7 +110,7 @@ async def writing_metrics(
 
     async def at_intervals() -> None:
         while True:
-            outlet.put(partial(write, status(), last=False), _STATUS_BYTES)
+            outlet.put(partial(write, status(), last=False))
             await asyncio.sleep(_WRITE_EVERY_S)
 
     task = asyncio.create_task(at_intervals())
@@ -118,5 +118,6 @@ async def writing_metrics(
         yield
     finally:
         task.cancel()
-        outlet.put(partial(write, status(), last=True), _STATUS_BYTES)
+        outlet.put(partial(write, status(), last=True))
+        outlet.enqueue_sentinel()
         await asyncio.to_thread(outlet.drain, _LAST_POINT_S)

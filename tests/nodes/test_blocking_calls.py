@@ -30,7 +30,7 @@ BLOCKING = {
     # These come while the node runs.
     "monitoring.log:_File.write": ("A crash must find the line in the file. A pipe gets an outlet.", CACHE),
     "monitoring.log:_File._ends_complete": ("It looks for half a line.", CACHE),
-    "monitoring.log:_Tee._write": ("It prints the line.", "`system.streams` queues it, within 0.1 s per other writer."),
+    "monitoring.log:_Tee._write": ("It prints the line.", "`system.streams` queues it."),
     "monitoring.dashboard:plotly_file": ("The dashboard's page asks for its library.", INSTALLED),
     "monitoring.headlines:Observation.of": ("A testnet asks whether a silent node has left a result.", CACHE),
     "node.runtime.status:NodeStatus._disk": ("The status has the free bytes.", CACHE),

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.long
 WRITES = """
 import logging, os, sys, warnings
 from p2pnode.system import streams
-streams.DRAIN_S = 0.01
+streams.DRAIN_S, streams._PIECE_BYTES = 0.01, 500
 logging.basicConfig()
 streams.decouple(keeps_results={keeps})
 for number in range(600):
@@ -69,11 +69,12 @@ def test_last_print_of_a_script_does_not_fail_if_the_reader_has_ended_during_its
     assert program.returncode == 0
 
 
-def test_forked_process_writes_and_the_streams_are_as_before_afterwards():
+def test_forked_process_and_a_late_exit_handler_write_too():
     code = """
-import os, sys, warnings
-from p2pnode.system import outlet, streams
-outlet._IN_ORDER_S = None
+import atexit, os, sys, warnings
+atexit.register(print, "last")
+from p2pnode.system import streams
+streams._IN_ORDER_S = None
 warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python 3.12 says so at each fork.
 with streams.decoupled(keeps_results=True):
     if not os.fork():
@@ -81,7 +82,20 @@ with streams.decoupled(keeps_results=True):
         print("child", file=sys.stderr)
         os._exit(0)
     os.wait()
-print("write" in vars(sys.stdout.buffer.raw))
+print("parent", end=" ")
 """
     with start(code, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as program:
-        assert program.communicate(timeout=60) == ("child\nFalse\n", "child\n")
+        assert program.communicate(timeout=60) == ("child\nparent last\n", "child\n")
+
+
+def test_result_after_the_block_reaches_a_slow_reader_without_an_exit_handler():
+    code = """
+import os
+from p2pnode.system import streams
+with streams.decoupled(keeps_results=False):
+    streams._IN_ORDER_S = 0
+print("." * 1_000_000, flush=True)
+os._exit(0)
+"""
+    with start(code, stdout=subprocess.PIPE) as program:
+        assert len(program.communicate(timeout=60)[0]) == 1_000_001
