@@ -338,7 +338,6 @@ class Reconfiguration(Ballots[Change, Offer]):
         return offer.holds(*self._checks) and offer.change.step <= self.steps
 
     def _supports(self, offer: Offer | Renewal) -> bool:
-        # A late offer is no fault of its leader, since earlier releases allow `STOP_SPREAD_MAX` in every ballot.
         in_time = not isinstance(offer, Offer) or are_close(offer.steps, self.party.committee, self._spread)
         return in_time and self._acceptable(offer.change.document)
 

@@ -280,9 +280,8 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
     A vector may begin at an offset. The receiver then has the bytes before it from an interrupted transfer.
 
     The channel closes if several vectors with more than `backlog_bytes_max` bytes wait for the peer. `partials` keeps
-    interrupted vectors for the next channel. `compression` is whether the link's wire version has it. `on_beat` gets
-    the milliseconds and bytes of each beat, if the version has beats. `on_progress` gets the digest and the bytes so
-    far of an admitted vector, at most every `_PROGRESS_EVERY_S`.
+    interrupted vectors for the next channel. `on_beat` gets the milliseconds and bytes of each beat. `on_progress` gets
+    the digest and the bytes so far of an admitted vector, at most every `_PROGRESS_EVERY_S`.
     """
 
     def __init__(
@@ -293,8 +292,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         partials: PartialTransfers[IncomingVector],
         peer: PeerId,
         *,
-        compression: bool = False,
-        on_beat: Callable[[int, int], None] | None = None,
+        on_beat: Callable[[int, int], None] = lambda milliseconds, control_bytes: None,
         on_progress: Callable[[Digest, int], None] | None = None,
     ) -> None:
         super().__init__(receiver, limiter)
@@ -306,7 +304,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         self._peer = peer
         self._queue: deque[tuple[Slot, Digest, int, WireVector]] = deque()
         self._sending: memoryview | None = None
-        self._compressor = Compressor() if compression else None
+        self._compressor = Compressor()
         self._compressing: Iterator[bytes] | None = None
         """The frames of the vector that is being sent, if it is compressed."""
         self._frames: Frames | None = None
@@ -400,7 +398,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
 
     def _head_of(self, slot: Slot, digest: Digest, offset: int, vector: WireVector) -> bytes:
         """Decide whether a vector is compressed, and return the head that says so."""
-        if self._compressor and self._compressor.pays(vector):
+        if self._compressor.pays(vector):
             self._compressing = self._compressor.frames(vector, offset)
         stated = offset + _COMPRESSED if self._compressing else offset
         return _VECTOR_HEAD.pack(slot.step, slot.exchange, slot.sub_round, vector.nbytes, stated, digest)
@@ -463,12 +461,12 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         self._filled += nbytes
         if self._filled == len(self._head):
             step, exchange, sub_round, length, offset, digest = _VECTOR_HEAD.unpack(self._head)
-            if (exchange, sub_round, offset, digest) == _BEAT and self._on_beat is not None:
+            if (exchange, sub_round, offset, digest) == _BEAT:
                 self._filled = 0
                 self._throttle(self.limiter.charge_message(len(self._head), time.monotonic()))
                 self._on_beat(step, length)
                 return
-            if self._compressor and offset >= _COMPRESSED:
+            if offset >= _COMPRESSED:
                 offset, self._frames = offset - _COMPRESSED, Frames()
             self._pending = (Slot(step, exchange, sub_round), digest, length, offset)
             self._admit()

@@ -96,15 +96,6 @@ _BALLOT_MAX = 2**32 - 1
 _NBYTES_MAX = 8 * LENGTH_MAX
 """The upper bound for a vector's size in bytes, and so for an offset into it, whatever its dtype is."""
 
-MASKS_WIRE_VERSION = 6
-"""The version of the wire protocol that added the round messages of secure aggregation.
-
-An older release refuses a genesis with secure aggregation, and so never receives these messages.
-"""
-
-BEGIN_WIRE_VERSION = 7
-"""The version of the wire protocol that added the round message `Begin`."""
-
 RATE_UNIT, RATE_MAX = 2**40, 2**62
 """A `Rate` states a share of 1 as the first number, and no share as more than the second."""
 
@@ -576,15 +567,3 @@ KINDS = {kind.make: kind.name for kind in _KINDS.values()}
 
 BODY_KINDS = {kind.make: kind.name for kind in _BODIES.values()}
 """The name that the node's `/status` shows for each class of body that a `RoundMessage` can carry."""
-
-_LAST_TAGS = {1: 12, 2: 20, 3: 24, 8: 28, 9: 29}
-"""The highest tag of each version of the wire protocol that added some."""
-
-ADDED_IN = {kind.make: min(one for one, last in _LAST_TAGS.items() if tag <= last) for tag, kind in _KINDS.items()}
-"""The version of the wire protocol that introduced each class of message."""
-
-
-def added_in(message: WireMessage) -> int:
-    """Returns the oldest version of the wire protocol whose links carry this message."""
-    is_begin = isinstance(message, RoundMessage) and isinstance(message.body, Begin)
-    return BEGIN_WIRE_VERSION if is_begin else ADDED_IN[type(message)]

@@ -15,9 +15,6 @@ from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import WireVector
 from p2pnode.errors import Malformed
 
-WIRE_VERSION = 4
-"""The first that has compressed vectors."""
-
 PIECE_BYTES = 64 * 1024
 """Bytes of the vector in each frame but the last."""
 

@@ -219,8 +219,6 @@ class Dialer:
         if (theirs := other_network(answer, network)) is not None:
             self._mesh.in_other_network(peer, theirs)
             raise other_network_error(theirs, network)
-        if answer.startswith(b"HTTP/1.1 403 "):
-            raise LinkError("the peer's release must dial this node itself", remedy="if it cannot, upgrade the peer")
         if answer != upgraded(network, versions):
             raise LinkError("the peer refused the link")
         return version

@@ -1,8 +1,8 @@
 """The link to one peer: a control channel for messages and a vector channel. It is up while both are open.
 
 A node's last messages must arrive, or its peers wait for it in vain. So it ends the control channel first, behind these
-messages, and the vector channel when the peer has answered. A peer of any release reads them before it sees an end.
-Earlier releases close both channels at once, so a link also outlives its vector channel until the messages are handled.
+messages, and the vector channel when the peer has answered. So the peer reads them before it sees an end.
+A killed process closes both channels at once, so a link also outlives its vector channel until its messages are read.
 Vectors on their way are dropped.
 """
 
@@ -17,10 +17,9 @@ from typing import Protocol, cast
 from p2pnode.arrays.vectors import WireVector
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import LinkError, Malformed, WireError
-from p2pnode.network import compression
+from p2pnode.errors import LinkError, WireError
 from p2pnode.network.channels import Channel, ControlChannel, IncomingVector, VectorChannel
-from p2pnode.network.codec import Heartbeat, WireMessage, added_in, decode, encode
+from p2pnode.network.codec import Heartbeat, WireMessage, decode, encode
 from p2pnode.network.health import stalls
 from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.health.liveness import SILENCE_S, Pulse, set_socket_options
@@ -149,8 +148,7 @@ class Link:
                 self.config.vector_backlog_bytes_max,
                 self.partials,
                 self.peer,
-                compression=self.version >= compression.WIRE_VERSION,
-                on_beat=self._beat if self.version >= stalls.WIRE_VERSION else None,
+                on_beat=self._beat,
                 on_progress=self._progress,
             )
         set_socket_options(transport)
@@ -164,10 +162,6 @@ class Link:
     def up(self) -> bool:
         return len(self.channels) == len(CHANNELS) and not self.down.is_set()
 
-    def carries(self, message: WireMessage) -> bool:
-        """Whether the link's wire version has this kind of message."""
-        return added_in(message) <= self.version
-
     @property
     def dead(self) -> bool:
         """Whether the peer's system has stopped acknowledging what this node sends."""
@@ -179,7 +173,7 @@ class Link:
             self.lost(LinkError("the peer's system acknowledges nothing"))
         elif self._stalls():
             self.lost(LinkError(f"the link through the relay {self.relay} stalls"))
-        elif self.carries(heartbeat):
+        else:
             received = self.control.bytes_received + self.vectors.bytes_received
             if self.pulse.tick(seconds, received, reading=self.control.reading) and self.control.drained:
                 self.control.send(encode(heartbeat))
@@ -188,7 +182,7 @@ class Link:
 
     def _stalls(self) -> bool:
         """Send a beat over a relayed link, and judge those of the peer."""
-        if self.relay is None or self.version < stalls.WIRE_VERSION:
+        if self.relay is None:
             return False
         now, control, vectors = time.monotonic() - self.up_since, self.control, self.vectors
         vectors.send_beat(round(1000 * now), control.bytes_sent)
@@ -230,8 +224,6 @@ class Link:
 
     def message(self, data: bytes) -> None:
         message = decode(data)
-        if not self.carries(message):
-            raise Malformed(f"a {type(message).__name__} over a link of wire version {self.version}")
         if isinstance(message, Heartbeat):
             self.unlinked = frozenset(message.unlinked)
         else:

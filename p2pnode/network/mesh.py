@@ -23,10 +23,9 @@ from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.situation.advice import if_moved, why_unlinked
 from p2pnode.monitoring.situation.state import Advice, Knowledge, PeerState, RunState
 from p2pnode.network.channels import IncomingVector
-from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, added_in, encode
+from p2pnode.network.codec import Heartbeat, WireMessage, encode
 from p2pnode.network.dialer import Dialer
 from p2pnode.network.discovery import Discovery
-from p2pnode.network.health import stalls
 from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.link import CHANNELS, Delegate, Link, LinkCallbacks
 from p2pnode.network.listener import Listener
@@ -187,10 +186,6 @@ class Mesh:
         """The bytes so far and in all of the vector that a member is sending; None if it sends none."""
         return link.vectors.receiving if (link := self.link(peer)) else None
 
-    def reach(self, kind: type[WireMessage]) -> int:
-        """Number of members with a link that carries this kind of message."""
-        return sum(link.version >= ADDED_IN[kind] for link in self._open_links(None))
-
     def obstacle(self, peer: PeerId) -> str | None:
         """Why the last attempt to open a link to a member failed; None where a link is up, or none was tried."""
         return None if self.link(peer) or peer not in self._obstacles else str(why_unlinked(*self.knowledge(peer)))
@@ -234,11 +229,11 @@ class Mesh:
         self.broadcast(message, (to,))
 
     def broadcast(self, message: WireMessage, to: Collection[PeerId] | None = None) -> None:
-        """Send a message to these members, or to all for None, where connected by a link that carries its kind."""
-        data, version = encode(message), added_in(message)
+        """Send a message to these members, or to all for None, where connected."""
+        data = encode(message)
         for peer in self._links if to is None else to:
             link = self._links.get(peer)
-            if link is not None and link.up and link.version >= version:
+            if link is not None and link.up:
                 link.control.send(data)
 
     def stream(self, to: PeerId | None, slot: Slot, digest: Digest, vector: WireVector, offset: int = 0) -> None:
@@ -333,7 +328,7 @@ class Mesh:
             links = self._open_links(None)
             are_opening, most = len(links) > most, max(most, len(links))
             for link in () if are_opening else links:
-                may_relay = link.version >= stalls.WIRE_VERSION and self._genesis.members[link.peer].address is not None
+                may_relay = self._genesis.members[link.peer].address is not None
                 if may_relay and asked.get(link.peer) is not link and (before & lacking) - link.unlinked:
                     asked[link.peer] = link
                     self._spawn(self._ask_for_relay(link.peer))

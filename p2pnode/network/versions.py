@@ -1,8 +1,8 @@
-"""Versions of the wire format: nodes of different releases can be in one network.
+"""The handshake of the wire format's version, by which nodes of different releases link or refuse each other.
 
 Each node announces the versions that it has, in the first headers of its requests and answers. A link uses the highest
-one that both ends have, and carries only messages that this version has. Without a common one there is no link. The
-headers travel inside mutual TLS, so nobody but the peer itself can choose a lower version.
+one that both ends have. Without a common one there is no link. The headers travel inside mutual TLS, so nobody but the
+peer itself can choose a lower version.
 """
 
 import re
@@ -47,8 +47,8 @@ class WireVersions:
         return str(self.refusal(theirs))
 
 
-WIRE_VERSIONS = WireVersions(1, 9)
-"""The versions that this release has. `p2pnode.network.codec.ADDED_IN` tells which messages came with each."""
+WIRE_VERSIONS = WireVersions(9, 9)
+"""The versions that this release has."""
 
 
 def announced_versions(head: bytes) -> WireVersions | None:

@@ -315,9 +315,9 @@ class VectorSend:
 
 @dataclass(frozen=True, slots=True)
 class OfferVector:
-    """The action that sends these offers in place of a transfer. A peer of an earlier release gets the transfer."""
+    """The action that sends these offers to a peer, in place of a vector."""
 
-    transfer: VectorSend
+    to: PeerId
     offers: tuple[Available, ...]
 
 

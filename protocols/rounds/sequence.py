@@ -330,7 +330,7 @@ class Rounds:
 
     def _find(self, peer: PeerId, slot: Slot, digest: Digest) -> Held | None:
         """Returns what kind of data this member can send to `peer` under this digest, or None if it has none."""
-        # A peer of an earlier release would take a state that has only tied with its own.
+        # A state that has only tied with another one must not spread.
         if (slot, digest) == self.held and self.phase is not Phase.TIED and self._standing() is not Standing.TIED:
             return Held.STATE
         return self._disk.find(slot, digest) or self.unmasking.find(peer, slot, digest)

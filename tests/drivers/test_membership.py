@@ -57,7 +57,6 @@ class Node(Bench):
         self.core, self.mesh = self.context.core, self.context.mesh
         self.core.engine = Mock(position=Slot(step), finished=finished, may_leave=finished, held=HELD)
         self.core.changes = Mock(done=False, decision=None, approvals={})
-        self.mesh.reach.return_value = 3
         self.mesh.ask_for_vouch.return_value = encode(RoundMessage(HELD[0], Vouch(HELD[1], 0)))
         self.mesh.ask_for_decision.side_effect = lambda _, network=genesis.network: self.decisions.get(network)
         self.changes = ChangeDriver(self.home, genesis, self.stopped, self.context)
@@ -87,16 +86,12 @@ def test_vote_goes_to_its_receivers(tmp_path):
     assert not node.changes.perform(Leave())
 
 
-def test_approval_waits_for_a_quorum_of_links_and_a_proof_expels_at_once(tmp_path):
+def test_approval_is_taken_up_and_a_proof_expels_at_once(tmp_path):
     node, proven = Node(tmp_path, step=7), []
     approve(node.home, document())
-    node.mesh.reach.return_value = 2
     node.run(node.context.threads.spawn, node.changes.serve_owner(proven))
     node.finish_jobs()
-    assert (node.posted, load_proposals(node.home).step) == ([], 7)
-    node.mesh.reach.return_value = 3
-    node.wait(1)
-    assert node.posted == [OwnerApproves(document().encoded)]
+    assert (node.posted, load_proposals(node.home).step) == ([OwnerApproves(document().encoded)], 7)
     proven.append(4)
     node.changes.batch_ended()
     assert node.posted[1:] == [OwnerApproves(expulsion(MAIN, name_of(4)).encoded)]

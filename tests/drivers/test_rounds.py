@@ -4,7 +4,6 @@ from unittest.mock import Mock, call
 
 import pytest
 
-from p2pnode.network.codec import BEGIN_WIRE_VERSION
 from p2pnode.node.events import Leave, ResultReady, SetTimer, TimerExpired
 from p2pnode.node.rounds.masked.driver import MaskedDriver
 from p2pnode.node.rounds.round_driver import ConsensusDriver, RoundDriver
@@ -18,13 +17,11 @@ from p2pnode.protocols.rounds.effects import (
     Hurry,
     MakeUpdate,
     Receiving,
-    RoundReceived,
     RoundTimer,
-    SendRound,
     SendUpdate,
     StateReady,
 )
-from p2pnode.protocols.rounds.messages import Begin, Lacks, RoundMessage
+from p2pnode.protocols.rounds.messages import Lacks, RoundMessage
 from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
 from p2pnode.storage.round_log import Forgotten
 from tests.drivers.bench import Bench
@@ -54,13 +51,6 @@ def test_batch_waits_for_the_disk_only_if_it_promises_what_is_unwritten(is_dirty
     node.work.log.dirty, node.work.must_flush.return_value = is_dirty, promises
     node.driver.keep([])
     assert node.driver.dirty == (is_dirty and promises)
-
-
-def test_node_answers_begin_for_the_connected_peers_of_earlier_releases():
-    node, begin = Node(), RoundMessage(FIRST, Mock(Begin))
-    node.context.mesh.wire_version = {1: BEGIN_WIRE_VERSION - 1, 2: BEGIN_WIRE_VERSION}.get
-    node.complete(SendRound(begin, (1, 2, 3)), SendRound(RoundMessage(FIRST, Lacks(DIGEST)), (1,)))
-    assert node.posted == [RoundReceived(1, begin)]
 
 
 def test_new_state_cancels_only_the_timers_that_end_with_an_earlier_round():

@@ -87,7 +87,7 @@ from tests import model_sets
 from tests.fuzz import cohorts, masks, newton, relays, run_files
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.export import test_contributions
-from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
+from tests.p2pnode.network.test_channels import FakeTransport, framed, on_wire
 from tests.p2pnode.network.test_codec import CHOSEN, EVIDENCE, IN_ROUNDS, ONE_OF_EACH
 from tests.p2pnode.node.membership.founding import test_invitation, test_roll
 from tests.p2pnode.node.rounds.certified import test_certificate
@@ -207,7 +207,7 @@ def _received_messages(stream, sizes):
     return receiver.message_bytes, None if channel.open else type(channel.failure)
 
 
-def _reads_vector_channel(data, compression=False):
+def _reads_vector_channel(data):
     stream, sizes = _pieces(data)
     transport = FakeTransport()
     channel = VectorChannel(
@@ -216,13 +216,11 @@ def _reads_vector_channel(data, compression=False):
         MESSAGE_BYTES_MAX,
         PartialTransfers(),
         0,
-        compression=compression,
-        on_beat=(lambda *_: None) if compression else None,
     )
     channel.connection_made(transport)
     while stream and transport.reading and channel.open:
         room = channel.get_buffer(-1)
-        assert 0 < len(room) <= (FRAME_BYTES_MAX if compression else max(HEAD_BYTES, VECTOR.nbytes)), "memory"
+        assert 0 < len(room) <= FRAME_BYTES_MAX, "memory"
         taken = min(len(room), next(sizes), len(stream))
         room[:taken] = stream[:taken]
         channel.buffer_updated(taken)
@@ -766,7 +764,7 @@ TARGETS = {
     ),
     "control-channel": Target(_reads_control_channel, _control_streams, (*_FRAMES, *_MSGPACK)),
     "vector-channel": Target(_reads_vector_channel, _vector_streams, (b"\0" * 7 + b"\x10", b"\xff" * 8)),
-    "compressed": Target(lambda data: _reads_vector_channel(data, True), _compressed_streams, (b"\x28\xb5\x2f\xfd",)),
+    "compressed": Target(_reads_vector_channel, _compressed_streams, (b"\x28\xb5\x2f\xfd",)),
     "relay-request": Target(relays.reads_request, relays.requests, (b"\0" * 32, b"\xff"), relays.proven),
     "relay-url": Target(relays.reads_url, lambda: relays.URLS, relays.URL_WORDS),
     "relay-forwarded": Target(relays.reads_forwarded, lambda: [b"::1, 192.0.2.7, 10.0.0.2"], relays.URL_WORDS),

@@ -1,13 +1,9 @@
 """Real nodes of `trimmed` send differences, and no aggregate that their peers have."""
 
-from unittest.mock import patch
-
 import numpy as np
 import pytest
 import uvloop
 
-from p2pnode.network import mesh
-from p2pnode.network.versions import WireVersions
 from p2pnode.node.steps import delivery
 from tests.loopback import found_network
 from tests.running_nodes import make, model, run_all, run_homes
@@ -34,12 +30,8 @@ def test_four_bits_give_nearly_the_model_of_float32(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("newest", [7, 8])
-def test_equal_aggregates_travel_only_beside_an_earlier_release(tmp_path, monkeypatch, newest):
+def test_equal_aggregates_do_not_travel(tmp_path, monkeypatch):
     monkeypatch.setattr(delivery, "PUSHED_BYTES_MAX", 0)
-    *homes, last = homes_of(tmp_path, sub_rounds=2)
-    nodes = [*map(make, homes)]
-    with patch.object(mesh, "WIRE_VERSIONS", WireVersions(1, newest)):
-        nodes.append(make(last))
+    nodes = [*map(make, homes_of(tmp_path, sub_rounds=2))]
     uvloop.run(run_all(*nodes))
-    assert models_sent(nodes[0], 4) / STEPS == pytest.approx(2 if newest == 7 else 1, abs=0.01)
+    assert models_sent(nodes[0], 4) / STEPS == pytest.approx(1, abs=0.01)

@@ -34,7 +34,7 @@ class ProbeResult:
         refused: whether a server answered that has another genesis, or no wire version in common with this node.
         trouble: the reason why no member answered.
         clock_apart_s: the seconds by which the member's clock is ahead of this machine's.
-        view: the links that the member reports to have, or None if its release does not report them.
+        view: the links that the member reports to have, or None if it does not report them.
         way: the address, relay or proxy by which the answer came, or None if there was no answer.
         failures: the cause of the failure on each way that was tried, if there was no answer.
     """

@@ -1,8 +1,8 @@
 """This module detects links whose other end has vanished without closing them.
 
-Heartbeats detect a frozen peer, and one that vanished behind a proxy. TCP keepalive covers peers whose wire version has
-no heartbeats, and keeps routers from forgetting the idle vector channel. A wrong suspicion costs only one reconnection:
-no peer is blamed, and transfers resume at their last byte.
+Heartbeats detect a frozen peer, and one that vanished behind a proxy. TCP keepalive keeps routers from forgetting the
+idle vector channel. A wrong suspicion costs only one reconnection: no peer is blamed, and transfers resume at their
+last byte.
 """
 
 import asyncio

@@ -11,9 +11,6 @@ The module reads no clock: the caller passes the time.
 
 from dataclasses import dataclass
 
-WIRE_VERSION = 5
-"""This is the first version of the wire format in which nodes send beats, the messages that reveal a stalled relay."""
-
 STALL_S = 10.0
 """A channel of a relayed link may lag by at most this many seconds before the link counts as stalled."""
 

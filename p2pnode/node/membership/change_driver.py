@@ -14,7 +14,7 @@ from p2pnode.node.events import Action, ChangeReceived, OwnerApproves
 from p2pnode.node.membership.decisions import decision_of, save_memory, save_vouch, successor, vouch_of
 from p2pnode.node.membership.owner import Owner
 from p2pnode.node.runtime.driver import Driver, DriverContext
-from p2pnode.protocols.change import STOP_MARGIN, Approval, Decision, document_digest
+from p2pnode.protocols.change import STOP_MARGIN, Decision, document_digest
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.reconfiguration import Decided, Memory, Remember, SendChange
 from p2pnode.protocols.rounds.effects import PeerMoved, Removed
@@ -85,9 +85,8 @@ class ChangeDriver(Driver):
             self._approve()
 
     def _approve(self) -> None:
-        able = 1 + self._context.mesh.reach(Approval) >= self._genesis.committee.gather_quorum
         stop_at = self._stop_at if self._engine.position.step + STOP_MARGIN < self._genesis.training.steps else None
-        for document in self._owner.new_approvals(self._proven, stop_at) if able else ():
+        for document in self._owner.new_approvals(self._proven, stop_at):
             self._context.post(OwnerApproves(document))
 
     def save_last_state(self, *, finished: bool) -> None:
@@ -106,8 +105,7 @@ class ChangeDriver(Driver):
     async def serve_owner(self, proven: Collection[PeerId]) -> None:
         """Take up the changes that the owner approves, and tell the owner what the members approve.
 
-        An approval waits until n−f members know how to change the network: fewer could stop for a change, and never
-        decide it. The caller adds to `proven` the members that equivocate.
+        The caller adds to `proven` the members that equivocate.
         """
         context, owner, self._proven = self._context, self._owner, proven
         while (changes := self._core.changes) is not None:

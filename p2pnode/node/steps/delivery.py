@@ -146,7 +146,7 @@ class Delivery:
 
     def _pushed_or_offered(self, transfers: Iterable[VectorSend]) -> list[Action]:
         return [
-            OfferVector(one, self._supply.offers(one.to, one.slot, one.digest))
+            OfferVector(one.to, self._supply.offers(one.to, one.slot, one.digest))
             if self._chained or (self.may_offer and self.accord.is_expected(one.slot))
             else one
             for one in transfers

@@ -11,7 +11,6 @@ from functools import partial
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.keys import VerificationCache
 from p2pnode.network.buffer_pool import BUFFERS
-from p2pnode.network.codec import ADDED_IN, Available
 from p2pnode.node.events import Action, CodesArrived, CommitModel, Compute, Decode, Event, OfferVector, VectorStored
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.steps.signature_checks import ParallelVerifier
@@ -52,11 +51,9 @@ class ExchangeDriver(Driver):
         match action:
             case Decode():
                 self._context.threads.spawn(self._decode(action))
-            case OfferVector(transfer) if (self._context.mesh.wire_version(transfer.to) or 0) < ADDED_IN[Available]:
-                self._context.stream(transfer)
-            case OfferVector(transfer, offers):
+            case OfferVector(to, offers):
                 for offer in offers:
-                    self._context.mesh.send(transfer.to, offer)
+                    self._context.mesh.send(to, offer)
             case _:
                 return False
         return True

@@ -426,9 +426,9 @@ class SimulatedNetwork:
                 self._send(process, peers, message, TransferMessage(process.member, message))
             case VectorSend():
                 self._send_vector(process, action)
-            case OfferVector(transfer, offers):
+            case OfferVector(to, offers):
                 for offer in offers:
-                    self._perform(process, SendTransfer(transfer.to, offer))
+                    self._perform(process, SendTransfer(to, offer))
             case Decode():
                 self._decode(process, action)
             case Compute(job):

@@ -26,16 +26,18 @@ def update(length=3 * PIECE_BYTES + 7, levels=4, seed=0):
     return np.random.default_rng(seed).integers(levels, size=length, dtype=np.uint8)
 
 
-def channel_of(admission=Admission.TAKE, partials=None, compression=True):
+def channel_of(admission=Admission.TAKE, partials=None):
     partials = PartialTransfers() if partials is None else partials
-    channel = VectorChannel(Receiver(admission), limited(), BACKLOG, partials, 0, compression=compression)
+    channel = VectorChannel(Receiver(admission), limited(), BACKLOG, partials, 0)
     channel.connection_made(FakeTransport())
     return channel
 
 
 def sent(*vectors, offset=0, compression=True):
     async def send():
-        channel = channel_of(compression=compression)
+        channel = channel_of()
+        if not compression:
+            channel._compressor.pays = lambda vector: False
         for vector in vectors:
             channel.send(Slot(1), digest_of(vector), vector, offset)
         for _ in range(50):
@@ -92,12 +94,6 @@ def test_frames_of_a_state_in_a_file_are_not_kept(tmp_path):
         vector = scratch.mapped(file, 0, len(update()))
     assert len(sent(vector)) < 0.35 * len(vector)
     assert id(vector) not in _SHARED
-
-
-def test_link_of_an_older_version_neither_sends_nor_takes_frames():
-    assert sent(update(), compression=False)[HEAD_BYTES:] == update().tobytes()
-    assert receive(old := channel_of(compression=False), sent(update())) == []
-    assert isinstance(old.failure, Malformed)
 
 
 def test_discarded_vector_is_skipped():

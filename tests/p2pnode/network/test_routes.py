@@ -192,7 +192,7 @@ def test_node_asks_for_relays_only_when_no_further_links_open(tmp_path, monkeypa
         looks.append(len(asked))
         if len(looks) <= 3:  # The fourth peer stays away.
             peer = len(looks)
-            own._links[peer] = SimpleNamespace(peer=peer, up=True, version=stalls.WIRE_VERSION, unlinked=frozenset())
+            own._links[peer] = SimpleNamespace(peer=peer, up=True, unlinked=frozenset())
         elif len(looks) == 6:
             raise TimeoutError
 

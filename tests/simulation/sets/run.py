@@ -39,9 +39,6 @@ class Mesh(SimulatedMesh):
         super().__init__(partial(run._broadcast, process))
         self._run, self.me = run, process.member
 
-    def reach(self, _kind):
-        return sum((self.me, peer) not in self._run._cut for peer in self._run.others(self.me))
-
     async def ask_for_decision(self, peer, network=None):
         asked = await self._dial(peer)
         return asked and asked.decision_after(network or self._run.network, self._run.names[self.me])

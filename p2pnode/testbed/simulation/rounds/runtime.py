@@ -13,7 +13,6 @@ from typing import Any, cast
 from p2pnode.monitoring.activity import Activity
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.network.codec import WireMessage
-from p2pnode.network.versions import WIRE_VERSIONS
 from p2pnode.node.events import Action, Event, VectorSend
 from p2pnode.node.rounds.masked.driver import MaskedDriver
 from p2pnode.node.rounds.masked.work import MaskedWork
@@ -30,15 +29,12 @@ from p2pnode.testbed.simulation.virtual_loop import VirtualLoop
 
 @dataclass
 class SimulatedMesh:
-    """The part of a `Mesh` that the drivers of rounds use. All peers run the present release."""
+    """The part of a `Mesh` that the drivers of rounds use."""
 
     broadcast: Callable[[WireMessage, Collection[PeerId] | None], None]
 
     def send(self, to: PeerId, message: WireMessage) -> None:
         self.broadcast(message, (to,))
-
-    def wire_version(self, peer: PeerId) -> int:
-        return WIRE_VERSIONS.newest
 
 
 @dataclass

@@ -298,7 +298,7 @@ def test_peer_without_a_common_wire_version_is_reported(network, monkeypatch):
 
     found = bad(asyncio.run(work()))
     assert set(found) == {"peer node1"}
-    assert "the peer has wire version 10, this node 1 to 9" in found["peer node1"]
+    assert "the peer has wire version 10, this node 9," in found["peer node1"]
     assert found["peer node1"].endswith("Remedy: upgrade p2pnode on this node")
 
 

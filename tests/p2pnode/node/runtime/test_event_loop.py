@@ -345,7 +345,7 @@ def test_status_lists_the_peers_that_a_node_waits_for(tmp_path):
         assert one.status()["aggregated"] == {"node0": 2, "node1": 2, "node2": 2}
         links = one.status()["links"]
         assert [link.pop("peer") for link in links] == ["node1", "node2"]
-        assert {(link.pop("wire_version"), link.pop("obstacle")) for link in links} <= {(3, None), (None, None)}
+        assert {(link.pop("wire_version"), link.pop("obstacle")) for link in links} <= {(9, None), (None, None)}
         for link in links:
             del link["receiving"], link["relay"], link["unlinked"], link["finished"]
             assert [link.pop(key) for key in ("was_linked", "was_banned", "refuses")] == [True, False, False]
