@@ -31,18 +31,12 @@ UNRELATED = {
 }
 
 OF_GENESIS_AND_WIRE = (
-    "p2pnode/config/genesis.py",
-    "p2pnode/config/genesis_versions.py",
     "p2pnode/config/round_settings.py",
-    "p2pnode/config/scoring.py",
     "p2pnode/network/link.py",
     "p2pnode/network/mesh.py",
-    "p2pnode/node/membership/founding/terms.py",
-    "p2pnode/node/membership/network_creation.py",
     "p2pnode/node/rounds/round_driver.py",
     "p2pnode/node/rounds/scores/claims.py",
     "p2pnode/node/steps/step_driver.py",
-    "p2pnode/sitedata/own_data.py",
 )
 """These files still compare the version or the revision of a genesis, or the wire version of a link."""
 

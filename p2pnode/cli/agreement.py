@@ -216,10 +216,7 @@ def _rate(training: Training) -> str:
     decay = f", divided by 2, 3, … every {training.lr_decay_every:,} steps" * (training.lr_decay_every > 0)
     if cooldown := training.lr_cooldown:
         decay += ", falling to 0" + f" in the last {100 * cooldown:g} % of the run" * (cooldown < 1)
-    rate = f"{training.lr:g}"
-    if training.lr_is_step_size:
-        rate += f" of the first release, as --lr {training.lr * (1 - training.momentum):g} now"
-    return f"{rate}{decay}; momentum {training.momentum:g}, batches of {training.local_batch:,}"
+    return f"{training.lr:g}{decay}; momentum {training.momentum:g}, batches of {training.local_batch:,}"
 
 
 def cost_of_set(genesis: Genesis) -> str:

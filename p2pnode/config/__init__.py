@@ -3,7 +3,7 @@
 The modules at the top hold what a network agrees on:
 
 - `genesis` defines the genesis, the file that lists the members, the number f of Byzantine members that they tolerate,
-  the recipe and the learning task. Begin here. `genesis_versions` keeps its hash the same in every release.
+  the recipe and the learning task. Begin here.
 - `recipe`, `recipe_templates`, `consensus` and `circles` say what the nodes exchange, and how they aggregate it.
 - `secure_aggregation`, `shared_noise` and `private_schedule` derive the parameters of masks and privacy noise.
 - `data_schema` says what every site's data must look like.

@@ -485,6 +485,4 @@ def describe(genesis: Genesis, change: ChangeDocument) -> list[str]:
         told.append(f"{card.name} " + "gets a new key, " * new_key + f"is at {_with_tokens(genesis, card).where}")
     now = {"f": genesis.f, **{name: getattr(genesis.training, name) for name in CHANGEABLE}}
     chosen = {name: getattr(change, name) for name in now}
-    if genesis.training.lr_is_step_size:
-        now["lr/(1−momentum)"], chosen["lr/(1−momentum)"] = now.pop("lr"), chosen.pop("lr")
     return told + [f"{name} = {new} (now {now[name]})" for name, new in chosen.items() if new not in (None, now[name])]

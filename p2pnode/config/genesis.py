@@ -11,7 +11,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Self
 
-import blake3
 from pydantic import (
     Field,
     ModelWrapValidatorHandler,
@@ -22,32 +21,29 @@ from pydantic import (
     model_validator,
 )
 
-from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
 from p2pnode.config import class_shares as shares
-from p2pnode.config import genesis_versions as versions
-from p2pnode.config.consensus import DESCENT_REVISION, MASKED_REVISION, NEWTON_REVISION, REVISION, ROTATED_REVISION
 from p2pnode.config.data_schema import DataSchema, Scaling, is_of_tables
 from p2pnode.config.identity.keys import certificate_der, certified_key
 from p2pnode.config.newton import too_wide_for_estimates
 from p2pnode.config.recipe import Recipe, build_recipe, default_patience_max
 from p2pnode.config.recipe_templates import RECIPES, default_rule
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
-from p2pnode.config.round_settings import features_of
 from p2pnode.config.settings import Address, Harmless, Settings, check, is_loopback
 from p2pnode.config.settings.declaration import Choices, Facts
+from p2pnode.config.settings.genesis_table import SHORT_TEXTS
 from p2pnode.config.settings.network import NetworkFields
 from p2pnode.config.settings.recipe import RecipeFields
 from p2pnode.config.settings.table import ON_BY_DEFAULT, SETTINGS, choose, require_compatible
 from p2pnode.config.settings.training import WITH_PRIVACY, TrainingFields
 from p2pnode.config.shared_noise import Noise, Shares, require_sound, round_failure
 from p2pnode.errors import ConfigError
+from p2pnode.legacy import genesis as stored
+from p2pnode.legacy import upgrades
 from p2pnode.legacy.formats import CARD
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.system import user_files
 from p2pnode.system.user_text import one_line
-
-_DOMAIN = b"p2pnode/genesis/v1\0"
 
 Digest = Annotated[
     str, Field(pattern=r"^[0-9a-f]{64}$", description="copy the 64 hexadecimal digits from another member's genesis")
@@ -77,7 +73,7 @@ class Member(Settings):
         relays: the URLs of the relays at which it listens, each with its secret. They are not hashed either.
     """
 
-    model_config = versions.SHORT_TEXTS
+    model_config = SHORT_TEXTS
 
     name: Name
     public_key: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$"), _IN_THE_NAME] = Field(
@@ -99,7 +95,7 @@ class Member(Settings):
 
     @model_serializer(mode="wrap")
     def _write_what_is_used(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Earlier releases refuse the key `relays`."""
+        """A card states an address and relays only if it has them."""
         return {key: value for key, value in write(self).items() if value}
 
     @property
@@ -148,7 +144,7 @@ class RecipeSettings(RecipeFields):
     @field_validator("gradient_weighting", "tensor_sizes")
     @classmethod
     def _no_weighting_is_not_stated(cls, weighs: bool | None) -> bool | None:
-        """Earlier releases refuse these keys, but can join a network that states no sizes."""
+        """False and None mean the same, so they must give the same hash."""
         return weighs or None
 
     @property
@@ -156,29 +152,14 @@ class RecipeSettings(RecipeFields):
         template = RECIPES.get(self.name)
         return template is not None and (template.consensus or template.patient) and self.patience_max is None
 
-    @property
-    def _leaves_rule_open(self) -> bool:
-        has_changed = self.name in RECIPES and RECIPES[self.name].unstated_rule is not None
-        return has_changed and self.rule is None and not self.secure_aggregation
-
-    def for_new_network(self, *, certify: bool = False, newton: bool = False, follows_best: bool = False) -> Self:
-        """These settings, stating each default that differs from what its absence means in a genesis.
-
-        `follows_best` says whether the genesis has `keep_best` or `rollback`.
-        """
-        stated: dict[str, object] = {}
+    def for_new_network(self) -> Self:
+        """These settings, stating each default that differs from what its absence means in a genesis."""
+        stated: dict[str, object] = {"revision": upgrades.REVISION}
         if self._leaves_patience_open:
             most = default_patience_max(self.name, self.patience, self.redundancy, self.circle)
             stated["patience_max"] = most if self.name == "consensus" else most or None
-        if self._leaves_rule_open:
+        if self.rule != upgrades.stated_rule(vars(self)):
             stated["rule"] = default_rule(self.name, self.slices, self.circle, self.gather, self.redundancy)
-        if self.revision is None and follows_best:
-            stated["revision"] = REVISION
-        elif self.revision is None and str(stated.get("rule", self.rule)).endswith((ROTATED, JUDGED_ROTATED)):
-            stated["revision"] = ROTATED_REVISION
-        elif self.revision is None and (certify or self.name == "consensus"):
-            of_descent = MASKED_REVISION if self.secure_aggregation and not self.shared_noise else DESCENT_REVISION
-            stated["revision"] = NEWTON_REVISION if newton else of_descent
         return self.model_copy(update=stated)
 
     def with_stated_collusion(self, committee: Committee) -> Self:
@@ -194,13 +175,8 @@ class RecipeSettings(RecipeFields):
         options = self.model_dump(exclude={"revision"})
         if self._leaves_patience_open:
             options["patience_max"] = 0.0
-        if self._leaves_rule_open:
-            options["rule"] = RECIPES[self.name].unstated_rule
-        recipe = build_recipe(committee=committee, rounds=options.pop("sub_rounds"), guarded=guarded, **options)
-        if recipe.consensus is None:
-            keeps_unanimous = features_of(self.revision or 1).keeps_unanimous
-            return replace(recipe, keeps_unanimous=keeps_unanimous) if recipe.rotates else recipe
-        return replace(recipe, consensus=replace(recipe.consensus, revision=self.revision or 1))
+        options["rule"] = upgrades.stated_rule(options)
+        return build_recipe(committee=committee, rounds=options.pop("sub_rounds"), guarded=guarded, **options)
 
 
 MEANINGS_MAX, MEANING_LENGTH_MAX = 48, 250
@@ -226,7 +202,6 @@ class ModelFingerprint(Settings):
         Field(max_length=MEANINGS_MAX, strict=False, exclude_if=lambda lines: not lines),
         _ONLY_REFUSES,
     ] = ()
-    # A release that would ignore the initial weights of tables refuses this key.
     scaling: Annotated[Scaling | None, Field(exclude_if=lambda scaling: scaling is None)] = None
 
 
@@ -240,13 +215,6 @@ class Training(TrainingFields):
 
     model: ModelFingerprint | None = None
     data: DataSchema | None = None
-
-    _lr_is_step_size: bool = False
-
-    @property
-    def lr_is_step_size(self) -> bool:
-        """Whether the first release made the genesis. Its `lr` is γ, which is 1/(1−β) times that of torch's SGD."""
-        return self._lr_is_step_size
 
     @property
     def is_of_tables(self) -> bool:
@@ -275,7 +243,7 @@ class Training(TrainingFields):
     @property
     def step_size(self) -> float:
         """The first γ of θ ← θ − γm, where m ← βm + (1−β)g."""
-        return self.lr if self._lr_is_step_size else self.lr / (1 - self.momentum)
+        return self.lr / (1 - self.momentum)
 
     def step_size_at(self, number: int, local_steps: int, gradients: int) -> float:
         """γ for the gradient with this number, in a run with so many in each step and in all."""
@@ -323,7 +291,7 @@ class Training(TrainingFields):
     @field_validator("newton")
     @classmethod
     def _gradient_descent_is_not_stated(cls, is_newton: bool | None) -> bool | None:
-        """Earlier releases refuse the key, but can join a network without it."""
+        """False and None mean the same, so they must give the same hash."""
         return is_newton or None
 
     @field_validator("task")
@@ -335,7 +303,7 @@ class Training(TrainingFields):
 
 
 class PreviousEpoch(Settings):
-    """The network that this one continues, after a change that its members decided. Each member keeps its model.
+    """The network that this one continues, after a change that its members decided, or after an upgrade.
 
     Args:
         network: its hash.
@@ -343,12 +311,15 @@ class PreviousEpoch(Settings):
         first: the hash of the network with which it all began.
         planned: the most steps that an earlier network of this run had. Only a run that may stop early, and that has
             `leave_one_out`, states it; see `Genesis.planned_steps`.
+        upgrade: whether that network is outdated, and this one replaces it; see `p2pnode.legacy.upgrades`. `steps` is
+            then that network's first step, since no vote has fixed its last one.
     """
 
     network: Annotated[Digest, _EARLIER]
     steps: Annotated[int, Field(ge=0, le=10**9)]
     first: Annotated[Digest, _EARLIER]
     planned: Annotated[int | None, Field(ge=1, le=10**9, exclude_if=lambda steps: steps is None), _EARLIER] = None
+    upgrade: Annotated[bool, Field(exclude_if=lambda upgrade: not upgrade), _EARLIER] = False
 
 
 class LeftOut(Settings):
@@ -357,10 +328,12 @@ class LeftOut(Settings):
     Args:
         member: its name.
         main: the hash of the network with which the main run finished.
+        recipe: the main run's recipe, if an upgrade has replaced it in this run. The set's other runs derive from it.
     """
 
     member: Name
     main: Digest
+    recipe: Annotated[RecipeSettings | None, Field(exclude_if=lambda recipe: recipe is None), _EARLIER] = None
 
 
 class Genesis(NetworkFields):
@@ -385,27 +358,19 @@ class Genesis(NetworkFields):
         tuple[Member, ...], Field(min_length=1, max_length=MEMBERS_MAX, strict=False, fail_fast=True)
     ] = Field(description=f"list from 1 to {MEMBERS_MAX} members, each with its own name, public_key and address")
 
+    _is_of_first_release: bool = False
+
     @model_validator(mode="wrap")
     @classmethod
-    def _read_version(cls, values: object, read: ModelWrapValidatorHandler[Self]) -> Self:
-        genesis = read(values)
-        if genesis.version > 1 or not isinstance(values, dict):
-            return genesis
-        if later := next(versions.later_settings(genesis), None):
-            if "version" in values:
-                raise ValueError(f"{later} needs version 2")
-            return read(values | {"version": 2})
-        if isinstance(training := values["training"], dict) and training.keys() == versions.FIRST_TRAINING:
-            genesis.training._lr_is_step_size = "version" in values
+    def _read(cls, values: object, parse: ModelWrapValidatorHandler[Self]) -> Self:
+        genesis: Self
+        genesis, is_of_first_release = stored.read(values, parse)
+        genesis._is_of_first_release |= is_of_first_release
         return genesis
 
     @model_serializer(mode="wrap")
     def _write(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        dumped = self._stated(write(self))
-        if self.version > 1:
-            return dumped
-        keys = versions.FIRST_RELEASE if self.training.lr_is_step_size else versions.VERSION_1
-        return versions.without_defaults(self, dumped, keys)
+        return stored.as_written(self, stored.stated(self, write(self)), first_release=self._is_of_first_release)
 
     @field_validator("members")
     @classmethod
@@ -458,13 +423,16 @@ class Genesis(NetworkFields):
 
     @property
     def resolved_recipe(self) -> Recipe:
-        """The recipe with all options resolved.
+        """The recipe with all options resolved. A former rule keeps its name, but no engine can compute it.
 
         Raises:
             ConfigError: if no theorem covers it at this n and f.
         """
-        recipe = self.recipe.recipe(self.committee)
-        return recipe.with_gradients_only() if self.version == 1 else recipe
+        if (stand_in := upgrades.stand_in(self.recipe.rule)) is None:
+            return self.recipe.recipe(self.committee)
+        recipe = self.recipe.model_copy(update={"rule": stand_in}).recipe(self.committee)
+        named = (replace(one, rule=str(self.recipe.rule)) if one.rule == stand_in else one for one in recipe.exchanges)
+        return replace(recipe, exchanges=tuple(named))
 
     @property
     def outline(self) -> Recipe:
@@ -474,15 +442,45 @@ class Genesis(NetworkFields):
     @property
     def network(self) -> bytes:
         """The 32-byte hash that identifies the network."""
-        agreed = self.model_dump(mode="json", exclude={"members": {"__all__": {"address", "relays"}}})
-        agreed = versions.without_defaults(self, agreed, versions.ALWAYS_HASHED)
-        canonical = json.dumps(agreed, sort_keys=True, separators=(",", ":"), ensure_ascii=True)
-        return blake3.blake3(_DOMAIN + canonical.encode()).digest()
+        return stored.network_hash(self)
 
     @property
     def revision(self) -> int:
-        """Of the computation in rounds; see `p2pnode.config.consensus.REVISION`."""
-        return self.recipe.revision or 1
+        return upgrades.REVISION
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the members have agreed on a computation that the engines no longer have."""
+        return upgrades.upgraded(self.model_dump()) is not None
+
+    @property
+    def is_upgrade(self) -> bool:
+        """Whether this network replaces an outdated one."""
+        return self.previous is not None and self.previous.upgrade
+
+    def upgraded(self) -> "Genesis":
+        """Returns the network that replaces this outdated one. Every member derives the same.
+
+        Raises:
+            ConfigError: if today's rules do not cover it.
+        """
+        values = upgrades.upgraded(self.model_dump())
+        assert values is not None
+        values["previous"] = PreviousEpoch(
+            network=self.network.hex(),
+            steps=self.first_step,
+            first=self.first_network.hex(),
+            planned=self.previous and self.previous.planned,
+            upgrade=True,
+        )
+        if self.left_out is not None:
+            values["left_out"] = self.left_out.model_copy(update={"recipe": self.left_out.recipe or self.recipe})
+        return Genesis.checked(values, "the upgraded genesis")
+
+    @property
+    def up_to_date(self) -> "Genesis":
+        """This network, or the one that replaces it if it is outdated."""
+        return self.upgraded().up_to_date if self.is_outdated else self
 
     @property
     def ends_certified(self) -> bool:
@@ -563,7 +561,7 @@ class Genesis(NetworkFields):
             ConfigError: naming the source, if a value is wrong; or if no theorem covers the recipe, or it ignores a
                 setting.
         """
-        versions.GENESIS.refuse_newer(values.get("version"), source)
+        stored.GENESIS.refuse_newer(values.get("version"), source)
         genesis = check(cls, values, source)
         require_compatible(genesis.choices)
         recipe = genesis.resolved_recipe

@@ -21,6 +21,7 @@ def without(genesis: Genesis, member: str, steps: int | None = None) -> Genesis:
         update={
             "leave_one_out": True,
             "left_out": LeftOut(member=member, main=main),
+            "recipe": (genesis.left_out and genesis.left_out.recipe) or genesis.recipe,
             "training": genesis.training.model_copy(update={"steps": steps or genesis.planned_steps}),
             "previous": None,
         }

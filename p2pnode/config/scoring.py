@@ -49,6 +49,6 @@ def with_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
         stated["keep_best"] = True
     if not isinstance(recipe, Mapping) or not isinstance(training, Mapping) or recipe.get("name") != "consensus":
         return stated
-    if stated.get("version") != 1 and training.get("privacy") is None and isinstance(training.get("steps"), int):
+    if training.get("privacy") is None and isinstance(training.get("steps"), int):
         stated.setdefault("score_every", default_interval(training["steps"], keep_best=bool(stated.get("keep_best"))))
     return stated

@@ -49,7 +49,7 @@ def schema_of(data: object) -> DataSchema | None:
 
 
 def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: int) -> SiteTask:
-    """The task on this site's checked data. Built-in data, and those under a genesis of version 1, are only counted.
+    """The task on this site's checked data. Built-in data are only counted.
 
     Raises:
         ConfigError: if the data fit neither the schema nor each other, or would spoil training.
@@ -57,7 +57,7 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
     rows = task.part(me, len(genesis.members), genesis.seed, genesis.training.alpha)
     sets = {"data": task.train} | ({} if task.test is task.train else {"test": task.test})
     counts = Counts(sum(map(len, sets.values())), len(rows), len(task.test))
-    if genesis.training.data is None and (genesis.version == 1 or task.name in TASKS):
+    if genesis.training.data is None and task.name in TASKS:
         return SiteTask.of(task, SiteData(home, genesis, counts, ""), rows)
     schema, notes = genesis.training.data or DataSchema(), []
     private = genesis.training.privacy is not None

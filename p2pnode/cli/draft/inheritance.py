@@ -90,8 +90,7 @@ def kept_schedule(present: Genesis, chosen: Choices, dropped: set[str]) -> dict[
     old, replaced = present.training, chosen.given | dropped
     if chosen.lr_decay_every and not old.lr_decay_every and old.lr_cooldown == chosen.template.lr_cooldown:
         replaced |= {"lr_cooldown"}
-    lr = old.lr * (1 - old.momentum) if old.lr_is_step_size else old.lr
-    values = {key: getattr(old, key) for key in (*SCHEDULE, "pad_batch")} | {"lr": lr}
+    values = {key: getattr(old, key) for key in (*SCHEDULE, "pad_batch")}
     if old.loop_rounds == old.steps and "steps" not in replaced:
         # Without this, a site whose script plans more steps than the founder's would no longer take them all.
         values["loop_rounds"] = old.loop_rounds

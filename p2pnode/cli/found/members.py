@@ -21,7 +21,7 @@ from p2pnode.cli.found.consent import has_terminal, require_yes
 from p2pnode.cli.found.network_view import NetworkView, NewF, Steps, still_missing
 from p2pnode.cli.rendering import ID_DIGITS
 from p2pnode.config.changes import ChangeDocument, describe
-from p2pnode.config.genesis import Member, Training
+from p2pnode.config.genesis import Member
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.table import OPTIONS
@@ -83,7 +83,7 @@ def propose(
         "steps": network.total_steps(steps),
         "local_batch": local_batch,
         "momentum": momentum,
-        "lr": _lr(network.genesis.training, lr, momentum),
+        "lr": lr,
         "lr_decay_every": lr_decay_every,
     }
     change = network.change(values)
@@ -244,14 +244,6 @@ def _confirm(network: NetworkView, change: ChangeDocument, prefix: str) -> None:
 def _cards(paths: Iterable[Path] | None) -> list[dict[str, object]]:
     cards = [Member.load(path) for path in paths or ()]
     return [card.model_dump() for card in sorted(cards, key=lambda card: card.name)]
-
-
-def _lr(training: Training, lr: float | None, momentum: float | None) -> float | None:
-    """`--lr` is always that of torch's SGD. A genesis of the first release states the step size in its place."""
-    following = training.momentum if momentum is None else momentum
-    if not training.lr_is_step_size or (lr is None and momentum is None) or following >= 1:
-        return lr
-    return float(f"{(training.lr * (1 - training.momentum) if lr is None else lr) / (1 - following):.12g}")
 
 
 def _knowing(network: NetworkView, prefix: str, patience_s: float, passphrase_file: Path | None) -> NetworkView:

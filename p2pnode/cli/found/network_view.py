@@ -166,6 +166,12 @@ class NetworkView:
                 remedy=if_finished,
                 code="change.run-finished",
             )
+        if self.genesis.is_outdated and not (self.has_finished and change.lr is None and change.momentum is None):
+            raise ConfigError(
+                f"home {self.home.path}: an earlier release made this network, and it has not been upgraded yet",
+                remedy="run the node first, and propose the change then. A finished run needs more --steps for that",
+                code="change.not-upgraded",
+            )
         if accused := unproven(change, self.equivocators):
             raise ConfigError(
                 f"the change calls {accused[0]} a proven equivocator, and this home holds no proof of that",

@@ -94,7 +94,7 @@ def propose(
     same_task = not (fresh or script or given & {"task", "target", "schema"})
     chosen |= {"given": given}
     if not fresh:
-        chosen |= inherited(present.choices, chosen, dropped)
+        chosen |= inherited(present.up_to_date.choices, chosen, dropped)
     keeps = same_task and chosen.recipe == present.recipe.name and "model" not in given
     if not fresh and inheritance.outdates_schedule(present, chosen, dropped, same_training=keeps):
         chosen, keeps = inheritance.without_schedule(present, chosen), False
@@ -136,7 +136,7 @@ def propose(
         if command and not script:  # Other sites may train this task by `--task`, which must have the task's name.
             values["training"]["task"] = present.training.task
         if keeps:
-            values["training"] |= inheritance.kept_schedule(present, chosen, dropped | refitted)
+            values["training"] |= inheritance.kept_schedule(present.up_to_date, chosen, dropped | refitted)
         repeats = partial(founding.repeats, present, chosen=chosen)
         seating = Seating(applicant, present, regrouping, validity, values, repeats)
         draft, card = seating.draft, seating.card

@@ -8,11 +8,11 @@ import typer
 from p2pnode.cli.console import print_result
 from p2pnode.cli.options import AsJson
 from p2pnode.config.genesis import Genesis, read_json
-from p2pnode.config.genesis_versions import GENESIS
 from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.config.settings import check
 from p2pnode.errors import P2PNodeError, WireError
 from p2pnode.legacy.formats import EVIDENCE
+from p2pnode.legacy.genesis import GENESIS
 from p2pnode.network.codec import decode_evidence
 from p2pnode.system.network_name import network_name
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_bytes

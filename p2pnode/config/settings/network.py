@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from p2pnode.config import scoring
-from p2pnode.config.genesis_versions import Growing
 from p2pnode.config.settings import Harmless, Settings, defaults
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never, with_recipe
+from p2pnode.config.settings.genesis_table import GenesisTable
 from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL, effect, has_circles, rounds
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.protocols.committee import MEMBERS_MAX, agreement_members_min
@@ -54,10 +54,10 @@ def _keeps_certify(old: Choices, new: Choices) -> bool:
     return with_recipe(old, new) and "task" not in new.given
 
 
-class NetworkFields(Growing):
+class NetworkFields(GenesisTable):
     version: Annotated[
         Literal[1, 2],
-        Setting("Of this format. A new genesis has 2; by default the lowest that has all settings in use."),
+        Setting("Of this format. A new genesis has 2."),
         Harmless("it only limits the settings that the genesis can have"),
     ] = Field(1, description="make the genesis with this version of p2pnode")
 

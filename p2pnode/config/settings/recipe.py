@@ -8,7 +8,6 @@ from pydantic import Field
 from p2pnode.aggregation import registry as rules
 from p2pnode.config import consensus
 from p2pnode.config.circles import CIRCLE_MIN
-from p2pnode.config.genesis_versions import Growing
 from p2pnode.config.recipe_templates import (
     BROADCASTS,
     MODEL_RECIPES,
@@ -24,6 +23,7 @@ from p2pnode.config.recipe_templates import (
 from p2pnode.config.secure_aggregation import MASKED_RULE
 from p2pnode.config.settings import defaults, differences
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, with_recipe
+from p2pnode.config.settings.genesis_table import GenesisTable
 from p2pnode.config.settings.needs import (
     ALL_AWAITED,
     COMMON_MODEL,
@@ -34,6 +34,7 @@ from p2pnode.config.settings.needs import (
     no_rounds,
     rounds,
 )
+from p2pnode.legacy.upgrades import REVISION
 from p2pnode.protocols.committee import MEMBERS_MAX, TRIMMED_MEAN_OVER_SIGNED_ECHO
 
 _ONE_MODEL = "choose a --recipe of one gradient and one exchange of models a step, as trimmed or monna"
@@ -120,7 +121,7 @@ def _has_momentum(c: Choices) -> bool:
     return usual if c.momentum is None else bool(c.momentum)
 
 
-class RecipeFields(Growing):
+class RecipeFields(GenesisTable):
     name: Annotated[
         str,
         Setting(
@@ -672,11 +673,6 @@ class RecipeFields(Growing):
     ] = False
 
     revision: Annotated[
-        Annotated[int, Field(ge=1, le=consensus.REVISION)] | None,
-        Setting(
-            f"Of the common computation; by default 1. A new genesis with rounds has {consensus.DESCENT_REVISION}, "
-            f"or {consensus.NEWTON_REVISION} with Newton's method, or else {consensus.MASKED_REVISION} with masks and "
-            f"no shared noise. One whose rule rotates has {consensus.ROTATED_REVISION}, and any with keep_best or "
-            f"rollback has {consensus.REVISION}."
-        ),
+        Annotated[int, Field(ge=1, le=REVISION)] | None,
+        Setting(f"Of the common computation. A new genesis has {REVISION}, and one that states none has 1."),
     ] = Field(None, description="upgrade p2pnode")

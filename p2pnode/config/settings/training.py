@@ -8,10 +8,10 @@ from p2pnode.aggregation import registry as rules
 from p2pnode.config import class_shares as shares
 from p2pnode.config.consensus import COORDINATE_RULES
 from p2pnode.config.data_schema import is_of_tables
-from p2pnode.config.genesis_versions import Growing
 from p2pnode.config.newton import COEFFICIENTS_MAX, MASKED_ROUNDS_MIN, NARROWER, is_linear_table
 from p2pnode.config.settings import defaults
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never
+from p2pnode.config.settings.genesis_table import GenesisTable
 from p2pnode.config.settings.needs import (
     CONSENSUS,
     NO_HESSIAN,
@@ -90,7 +90,7 @@ def _rises(name: str, symbol: str, code: str) -> Weakening:
     )
 
 
-class TrainingFields(Growing):
+class TrainingFields(GenesisTable):
     task: Annotated[
         str,
         Field(pattern=r"^[^:]+$"),

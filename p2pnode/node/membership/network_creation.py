@@ -11,12 +11,12 @@ from pathlib import Path
 from p2pnode.aggregation.registry import own_rule_file
 from p2pnode.config import scoring
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.genesis_versions import GENESIS
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings import check
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.legacy.genesis import GENESIS
 from p2pnode.node.admission import admit
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.start_file import StartFile
@@ -143,16 +143,10 @@ def build_genesis(places: Sequence[MemberSpec], values: Mapping[str, object]) ->
 
 def genesis_of(values: Mapping[str, object], members: Sequence[Mapping[str, object]]) -> Genesis:
     """The genesis of these members. If they exchange vectors in circles, it has new random bytes for the deal."""
-    values = {"version": GENESIS.version, **values, "members": members, "deal": secrets.token_hex(32)}
+    values = {**values, "version": GENESIS.version, "members": members, "deal": secrets.token_hex(32)}
     genesis = Genesis.checked(scoring.with_defaults(values), "settings")
     deal = None if genesis.resolved_recipe.circle is None else genesis.deal
-    recipe, training = genesis.recipe, genesis.training
-    if genesis.version > 1:
-        follows_best = genesis.keep_best or genesis.rollback
-        recipe = recipe.for_new_network(
-            certify=genesis.certify, newton=bool(training.newton), follows_best=follows_best
-        )
-    recipe = recipe.with_stated_collusion(genesis.committee)
+    recipe, training = genesis.recipe.for_new_network().with_stated_collusion(genesis.committee), genesis.training
     return genesis.model_copy(
         update={"deal": deal, "recipe": recipe, "training": training.for_new_network(recipe.name, genesis.f)}
     )

@@ -13,11 +13,11 @@ import blake3
 
 from p2pnode.aggregation.registry import plugin_in
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.genesis_versions import GENESIS
 from p2pnode.config.identity.keys import NodeKey, presented_key
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError, Malformed, P2PNodeError, disk_errors
+from p2pnode.legacy.genesis import GENESIS
 from p2pnode.network.relay.connect import Route, StreamEnd, connect, streams_of
 from p2pnode.network.relay.failures import Blocked, Cause, Failure, Unreachable
 from p2pnode.node.membership.founding.draw import UNDRAWN, Ticket, pledge_of

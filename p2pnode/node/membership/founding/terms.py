@@ -67,7 +67,7 @@ class Terms:
         """Whether the draft is a new network, or one into which the members can change the running one."""
         draft, running = self.draft, self.running
         if running is None or draft.previous is None:
-            return running is None and draft.previous is None and draft.version > 1
+            return running is None and draft.previous is None and not draft.is_outdated
         follows = (draft.previous.network, draft.first_network) == (running.network.hex(), running.first_network)
         return follows and draft.deal is None and _unchangeable(draft) == _unchangeable(running)
 
