@@ -55,7 +55,7 @@ def test_models_have_the_bits_of_a_node(n, f, local_steps):
 def test_it_has_the_norms_that_aggregate_lacks():
     rows = attacked(0)
     rows[4], rows[4, :3] = 0, 30
-    assert p2pnode.Aggregator(1, 5)(rows)[:3].mean() < aggregate("sized-huber-mean", rows, f=1)[:3].mean() / 2
+    assert p2pnode.Aggregator(1, 5)(rows)[:3].mean() < aggregate("judged-huber-mean", rows, f=1)[:3].mean() / 2
 
 
 def test_update_that_is_not_finite_counts_as_an_absent_one():

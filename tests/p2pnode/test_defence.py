@@ -95,25 +95,23 @@ def test_colluders_cannot_cancel_orthogonal_updates_even_if_they_fan_out(h, f):
         rounds = [np.vstack([honest, mean + size * fan]) for fan in fans for size in (0.5, 1, 1e9)]
         return min(aggregated(rule, rows, f)[0] @ mean / (mean @ mean) for rows in rounds)
 
-    assert least_progress("huber-mean") < 0.15 < 0.25 < least_progress("group-huber-mean")
-    assert least_progress("narrow-huber-mean") > 0.25
+    assert least_progress("huber-mean") < 0.15 < 0.25 < least_progress("judged-huber-mean")
 
 
-def test_colluders_cannot_widen_the_narrow_radius_by_two_outlying_honest_updates():
-    rows = np.diag([1.0, 1, 1, 20, 20, 1e6, 1e6])
-    assert aggregated("narrow-huber-mean", rows, 2)[0][-1] < 0.5 < 2 < aggregated("group-huber-mean", rows, 2)[0][-1]
+def test_colluders_cannot_widen_the_radius_by_two_outlying_honest_updates():
+    rows = np.diag([1.0, 1, 1, 1, 20, 20, 1e6, 1e6])
+    assert aggregated("judged-huber-mean", rows, 2)[0][-1] < 0.5 < 2 < aggregated("huber-mean", rows, 2)[0][-1]
 
 
 @pytest.mark.parametrize(("h", "f"), [(5, 2), (7, 3), (21, 10)])
 def test_copies_of_one_honest_update_do_not_shut_the_others_out(h, f):
     rows = np.eye(h)[[*range(h), *[0] * f]]
-    assert aggregated("narrow-huber-mean", rows, f)[0][1:].sum() < 0.05
-    assert aggregated("remembering-huber-mean", rows, f)[0][1:].sum() > 0.35
+    assert aggregated("judged-huber-mean", rows, f)[0][1:].sum() > 0.35
 
 
 def test_far_updates_pull_no_harder_because_one_honest_update_is_long():
     rows = np.diag([1.0] * 7 + [20, 1e6, 1e6])
-    assert aggregated("group-huber-mean", rows, 2)[0][-1] < 0.2 < 2 < aggregated("huber-mean", rows, 2)[0][-1]
+    assert aggregated("judged-huber-mean", rows, 2)[0][-1] < 0.2 < 2 < aggregated("huber-mean", rows, 2)[0][-1]
 
 
 @pytest.mark.long
@@ -121,7 +119,7 @@ def test_far_updates_cannot_hide_the_honest_groups_in_rounding():
     rng = np.random.default_rng(0)
     for size in np.logspace(-25, 0, 26):
         honest, false = rng.normal(size=(5, 50)) * size, rng.uniform(0, 1, (2, 50))
-        near, far = (aggregated("group-huber-mean", np.vstack([honest, false * by]), 2)[0] for by in (1e5 * size, 1e12))
+        near, far = (aggregated("judged-huber", np.vstack([honest, false * by]), 2)[0] for by in (1e5 * size, 1e12))
         assert abs(far - near).max() < 1e-3 * size
 
 

@@ -152,25 +152,15 @@ def huber_mean(rows, f, **_):
     return at, [i for i, weight in enumerate(weights) if weight]
 
 
-def narrow_huber_mean(rows, f, **_):
-    return group_huber_mean(rows, f, inside=1)
-
-
-def remembering_huber_mean(rows, f, **_):
-    neighbours = [sorted(dist(row, other) for other in rows)[min(f + 1, len(rows) - f - 1)] for row in rows]
-    return group_huber_mean(rows, f, inside=1, least=sorted(neighbours)[f] / 2)
-
-
-judged_huber_mean = sized_huber_mean = remembering_huber_mean
-
-
-def group_huber_mean(rows, f, inside=0, least=0, **_):
+def judged_huber_mean(rows, f, **_):
     if f <= 1:
         return huber_mean(rows, f)
     q, at = len(rows), min(rows, key=lambda at: sorted(dist(row, at) for row in rows)[-1 - f])
+    neighbours = [sorted(dist(row, other) for other in rows)[min(f + 1, q - f - 1)] for row in rows]
+    least = sorted(neighbours)[f] / 2
     for _ in range(12):
         away, far = np.subtract(rows, at), [dist(row, at) for row in rows]
-        tau = max(least, sorted(far)[max(f, q - 2 * f - inside)])
+        tau = max(least, sorted(far)[max(f, q - 2 * f - 1)])
         parts = [tau / one if one > tau else 1 for one in far]
         groups = []
         for i in range(q):

@@ -2,7 +2,6 @@ import json
 
 import pytest
 
-from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe, require_own_local_steps
 from p2pnode.config.recipe_templates import RECIPES
@@ -102,18 +101,9 @@ def test_patience_grows_only_in_a_new_genesis_and_also_if_raised(tmp_path, chose
     assert patience(values) == old
 
 
-@pytest.mark.parametrize("f", [1, 2])
-def test_new_genesis_names_its_rule_and_one_without_keeps_the_huber_mean(tmp_path, f):
-    def rule(values):
-        name = Genesis.checked(values | {"f": f}, "genesis").resolved_recipe.exchanges[0].rule
-        return name, collusion_risk(name, f) is not None
-
-    values = json.loads(found_network(tmp_path, 7, recipe={"name": "consensus"})[0].text)
-    assert rule(values) == ("judged-huber-mean", False)
-    values["recipe"]["rule"] = "group-huber-mean"
-    assert rule(values) == ("group-huber-mean", f > 1)
-    values["recipe"]["rule"] = None
-    assert rule(values) == ("huber-mean", f > 1)
+def test_new_genesis_names_its_rule(tmp_path):
+    values = json.loads(found_network(tmp_path, 1, recipe={"name": "consensus"})[0].text)
+    assert values["recipe"]["rule"] == "judged-huber-mean"
 
 
 def test_only_a_new_genesis_with_rounds_states_the_revision(tmp_path):

@@ -24,7 +24,7 @@ from p2pnode.updates.kernels import CHUNK, SPAN
 from p2pnode.updates.payload import Claim
 from tests.p2pnode.aggregation import oracle
 
-DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930 3ee5e6a6b39b2b14 b25e7d3d1295d96c 2c4ff9d13ce265b1"
+DIGEST = "42b6f963816d05b5 35e1e87759f7c3fb ccaf900d986defe5 bda73885c6f3d5b7"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
 
 
@@ -48,12 +48,12 @@ def advance(model, step, numbers, claims=None):
 def digest_of_rounds():
     digest, length = blake3.blake3(), CHUNK + 200
     for options in (
-        {"rule": "narrow-huber-mean"},
-        {"rule": "narrow-huber-mean", "codec": "sparse", "average_samples": 3.0},
+        {"rule": "huber-mean"},
+        {"codec": "sparse", "average_samples": 3.0},
         {"codec": "int8", "rule": "arc+nnm+trimmed-mean"},
         {"codec": "float32", "rule": "arc+geometric-median", "outer_momentum": 0.0},
     ):
-        model = common(length, steps=4, **options)
+        model = common(length, steps=4, revision=5, **options)
         for step in range(4):
             bits = np.frombuffer(digest.digest(20 * length), np.uint32).reshape(5, -1) & 0x81FF_FFFF | 0x3E00_0000
             updates = {i: model.format.encode(row, Claim(1, i)) for i, row in enumerate(bits.view(np.float32))}
@@ -64,14 +64,13 @@ def digest_of_rounds():
                 used = {member: one._replace(share=None) for member, one in used.items()}
             digest.update(without_priors(used))
             digest.update(model.vector.tobytes() + model.momentum.tobytes())
-    groups = map(digest_of_groups, ("group-huber-mean", "narrow-huber-mean"))
-    return " ".join([digest.hexdigest(8), *groups, digest_of_accounts(), digest_of_sizes()])
+    return " ".join([digest.hexdigest(8), digest_of_groups(), digest_of_accounts(), digest_of_sizes()])
 
 
 def digest_of_accounts():
     digest, training = blake3.blake3(), Training(steps=9, local_batch=1, momentum=0.9, lr=1.0)
     for n, f in ((5, 1), (7, 2), (40, 13)):
-        recipe = build_recipe("consensus", Committee(n, f), rule="remembering-huber-mean")
+        recipe = build_recipe("consensus", Committee(n, f))
         model = first_model(np.zeros(200, np.float32), recipe, training, f)
         for step in range(9):
             rows = np.frombuffer(digest.digest(200 * n), np.int8).reshape(n, -1).astype(np.float32)
@@ -86,7 +85,7 @@ def digest_of_sizes():
     digest, training = blake3.blake3(), Training(steps=12, local_batch=1, momentum=0.9, lr=1.0)
     form = SizeFormat([(40, 50), (50,)])
     for n, f, before in ((5, 1, ""), (7, 2, "clip=9000+"), (40, 13, "")):
-        recipe = build_recipe("consensus", Committee(n, f), rule=f"{before}sized-huber-mean")
+        recipe = build_recipe("consensus", Committee(n, f), rule=f"{before}judged-huber-mean")
         model = first_model(np.zeros(2050, np.float32), recipe, training, f)
         for step in range(12):
             rows = np.frombuffer(digest.digest(2050 * n), np.int8).reshape(n, -1).astype(np.float32)
@@ -99,11 +98,10 @@ def digest_of_sizes():
     return digest.hexdigest(8)
 
 
-def digest_of_groups(rule):
+def digest_of_groups():
     digest, training = blake3.blake3(), Training(steps=4, local_batch=1, momentum=0.9, lr=1.0)
     for n, f in ((7, 2), (40, 13)):
-        recipe = build_recipe("consensus", Committee(n, f), rule=rule)
-        recipe = replace(recipe, consensus=replace(recipe.consensus, revision=2))
+        recipe = build_recipe("consensus", Committee(n, f))
         model = first_model(np.zeros(200, np.float32), recipe, training, f)
         rows = np.frombuffer(digest.digest(200 * n), np.int8).reshape(n, -1).astype(np.float32)
         rows[:f] += rows[-1]
@@ -295,17 +293,17 @@ def test_rule_on_coordinates_reports_the_site_that_it_trims_away(rule):
 LARGE = 4 * SPAN + CHUNK + 200
 
 LARGE_ROUNDS = {
-    "int4": ({}, "44ff9d0863ec61b7"),
-    "sparse": ({"codec": "sparse", "revision": 2}, "da5358fe4e4657b3"),
-    "trimmed": ({"codec": "int8", "rule": "nnm+trimmed-mean"}, "d0c9a487dc05b295"),
-    "float32": ({"codec": "float32", "outer_momentum": 0.0}, "c0c7b2787d423a40"),
+    "int4": ({}, "3b25e00de287dd04"),
+    "sparse": ({"codec": "sparse"}, "4eea388331212016"),
+    "trimmed": ({"codec": "int8", "rule": "nnm+trimmed-mean"}, "278b780b4b0a5640"),
+    "float32": ({"codec": "float32", "outer_momentum": 0.0}, "8ffdd453dc974fdd"),
 }
-"""Options, and the digests that release e53cc0b computes in its one thread."""
+"""Options, and the digests that the last release computes in one thread."""
 
 
 def digest_of_large_rounds(options):
     """Round 2 is a jump."""
-    model, digest = common(LARGE, steps=5, **{"revision": 4} | options), blake3.blake3()
+    model, digest = common(LARGE, steps=5, **{"revision": 5} | options), blake3.blake3()
     noise = (np.frombuffer(digest.digest(4 * LARGE + 80), np.uint32) & 0x81FF_FFFF | 0x3E00_0000).view(np.float32)
     residuals = np.zeros((3, LARGE), np.float32)
     for step, size in enumerate((1, 1, 100, 100)):
@@ -324,16 +322,16 @@ def digest_of_large_rounds(options):
 def test_any_number_of_threads_gives_the_bits_of_the_last_release(name, threads, grant):
     grant(threads)
     options, digest = LARGE_ROUNDS[name]
-    assert digest_of_large_rounds({"rule": "sized-huber-mean", **options}) == digest
+    assert digest_of_large_rounds(options) == digest
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rule", ["huber-mean", "median", "judged-huber-mean"])
-def test_revision_5_has_the_same_bits_with_any_number_of_threads(rule, grant):
+@pytest.mark.parametrize("rule", ["huber-mean", "median"])
+def test_other_rules_have_the_same_bits_with_any_number_of_threads(rule, grant):
     grant(1)
-    alone = digest_of_large_rounds({"revision": 5, "rule": rule})
+    alone = digest_of_large_rounds({"rule": rule})
     grant(3)
-    assert digest_of_large_rounds({"revision": 5, "rule": rule}) == alone
+    assert digest_of_large_rounds({"rule": rule}) == alone
 
 
 @pytest.mark.parametrize("rule", ["mean", "arc+nnm+huber-mean"])

@@ -43,6 +43,11 @@ class Network:
         return {member: one.factor for member, one in self.model.accounts.lowered().items()}
 
 
+def without_memory(n=5, f=1, **options):
+    """Newton's method runs only the rule's first stage, the Huber mean in the Euclidean norm."""
+    return Network(n, f, newton=True, **options)
+
+
 def unit(vector):
     return vector / max(np.linalg.norm(vector), 1e-30)
 
@@ -69,21 +74,21 @@ def against_momentum(mean, momentum):
 @pytest.mark.long
 @pytest.mark.parametrize(("n", "f"), [(4, 1), (5, 1), (7, 2), (16, 5)])
 def test_honest_sites_get_the_model_of_the_rule_without_a_memory(n, f):
-    remembering, former = (Network(n, f, rule).run(25) for rule in (None, "narrow-huber-mean"))
+    remembering, plain = (make(n, f).run(25) for make in (Network, without_memory))
     assert remembering.factors == {}
-    assert np.array_equal(remembering.model.vector, former.model.vector)
+    assert np.array_equal(remembering.model.vector, plain.model.vector)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("n", "f"), [(4, 1), (5, 1), (7, 2)])
 @pytest.mark.parametrize(("way", "cause"), [(against_mean, "sway"), (against_momentum, "setback")])
 def test_attackers_at_the_radius_lose_their_weight_and_most_of_their_effect(n, f, way, cause):
-    remembering, former = (Network(n, f, rule).run(30, pulling(way, f)) for rule in (None, "narrow-huber-mean"))
+    remembering, plain = (make(n, f).run(30, pulling(way, f)) for make in (Network, without_memory))
     lowered = remembering.model.accounts.lowered()
     assert {member: one.cause for member, one in lowered.items()} == dict.fromkeys(range(f), cause)
     assert max(remembering.factors.values()) < 0.4
     calm = Network(n, f).run(30, pulling(way, f, reach=0)).progress
-    assert calm - remembering.progress < 0.5 * (calm - former.progress)
+    assert calm - remembering.progress < 0.5 * (calm - plain.progress)
 
 
 @pytest.mark.long
@@ -137,7 +142,7 @@ def test_missing_rounds_clears_no_account_and_good_rounds_do_so_slowly():
 def test_any_updates_leave_the_state_finite_and_lower_at_most_f_weights(seed):
     random = np.random.default_rng(seed)
     f = int(random.integers(0, 4))
-    network = Network(3 * f + int(random.integers(1, 4)), f, ["", "nnm+", "clip=1+"][seed % 3] + "sized-huber")
+    network = Network(3 * f + int(random.integers(1, 4)), f, ["", "arc+", "clip=1+"][seed % 3] + "judged-huber")
     if seed % 4:
         form = SizeFormat([(64, 64)])
         codes = random.choice(np.uint8([0, 1, 170, 255]), (network.n, form.nbytes))
@@ -222,7 +227,7 @@ def test_unlike_sites_of_a_tiny_model_keep_their_weights(length, n, f):
 
 def test_recipes_without_a_common_model_refuse_the_rule():
     with pytest.raises(ConfigError, match="its memory needs a common model"):
-        build_recipe("trimmed", Committee(5, 1), rule="clip+remembering-huber")
+        build_recipe("trimmed", Committee(5, 1), rule="clip+judged-huber")
 
 
 @pytest.mark.parametrize("f", [1, 2, 3, 5])

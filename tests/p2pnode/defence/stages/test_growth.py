@@ -9,13 +9,19 @@ from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.updates.payload import Claim
 
-LENGTH, ROUNDS, FORMER = 256, 100, "sized-huber-mean"
+LENGTH, ROUNDS = 256, 100
 
 
-def network(rule=None, f=1, **settings):
-    chosen = RecipeSettings(name="consensus", rule=rule, **settings or {"codec": "float32"}).for_new_network()
+def network(f=1, **settings):
+    chosen = RecipeSettings(name="consensus", **settings or {"codec": "float32"}).for_new_network()
     training = Training(steps=ROUNDS, local_batch=1, momentum=0.9, lr=1.0)
     return first_model(np.ones(LENGTH, np.float32), chosen.recipe(Committee(5, f)), training, f)
+
+
+def uncapped(f=1):
+    model = network(f)
+    model.cap = None
+    return model
 
 
 def run(model, updates, rounds=ROUNDS):
@@ -31,8 +37,8 @@ def growing(step, weights, noise):
 
 
 def test_updates_that_grow_with_the_weights_do_not_explode():
-    capped, former = (np.linalg.norm(run(network(rule), growing)) for rule in (None, FORMER))
-    assert 10 * capped < former
+    capped, free = (np.linalg.norm(run(make(), growing)) for make in (network, uncapped))
+    assert 10 * capped < free
 
 
 @pytest.mark.parametrize(
@@ -52,7 +58,7 @@ def test_updates_that_grow_before_the_weights_are_left_whole(rate):
     def updates(step, weights, noise):
         return 0.02 * rate(step) * noise * [[1], [1], [1], [5], [5]]
 
-    assert np.array_equal(run(network(), updates), run(network(FORMER), updates))
+    assert np.array_equal(run(network(), updates), run(uncapped(), updates))
 
 
 def test_weights_that_all_sites_load_arrive_whole_while_the_cap_binds():
@@ -69,12 +75,12 @@ def test_loaded_weights_neither_widen_the_cap_nor_throttle_later_rounds(at):
     def updates(step, weights, noise):
         return 20 + 0.01 * noise if step == at else noise * (0.01 if step < 70 else 0.5)
 
-    assert np.array_equal(run(capped := network(), updates), run(network(FORMER), updates))
+    assert np.array_equal(run(capped := network(), updates), run(uncapped(), updates))
     assert capped.cap.table[2] < 0.5
 
 
 def test_network_without_attackers_is_never_capped():
-    assert np.array_equal(run(network(f=0), growing), run(network(FORMER, f=0), growing))
+    assert np.array_equal(run(network(f=0), growing), run(uncapped(f=0), growing))
 
 
 @pytest.mark.parametrize(

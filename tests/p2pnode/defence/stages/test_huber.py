@@ -2,9 +2,8 @@
 
 import numpy as np
 import pytest
-from p2pnode.defence.former.weights import group_huber_weights, median_weights, narrow_huber_weights
 
-from p2pnode.aggregation.huber import huber_weights
+from p2pnode.aggregation.huber import floored_huber_weights, huber_weights, median_weights
 
 
 def drawn(f):
@@ -23,12 +22,10 @@ def test_huber_mean_gives_all_but_the_f_farthest_points_their_prior_weight(f):
 
 
 @pytest.mark.parametrize("f", range(2, 5))
-@pytest.mark.parametrize(("weigh", "radius_rank"), [(group_huber_weights, 0), (narrow_huber_weights, 1)])
-def test_grouped_mean_cuts_only_the_far_points_and_f_others_below_their_prior_weight(weigh, radius_rank, f):
+def test_grouped_mean_cuts_only_the_far_points_and_f_others_below_their_prior_weight(f):
     points, prior = drawn(f)
-    shares = weigh(points @ points.T, f, prior) / prior
-    beyond_radius = 2 * f + radius_rank - 1
-    assert beyond_radius <= (shares < shares.max() * (1 - 1e-9)).sum() <= beyond_radius + f
+    shares = floored_huber_weights(points @ points.T, f, prior) / prior
+    assert 2 * f <= (shares < shares.max() * (1 - 1e-9)).sum() <= 3 * f
 
 
 @pytest.mark.parametrize("f", range(5))

@@ -26,8 +26,8 @@ def test_no_weight_ends_beyond_twice_the_honest_moves(codec, length):
     assert (vector >= 2 * decoded[:4].min(axis=0, initial=0)).all()
 
 
-@pytest.mark.parametrize("other", [{"step": 18}, {"step": 8, "steps": 9}, {"rule": "remembering-huber-mean"}])
-def test_rows_of_one_site_learn_in_earlier_rounds_in_short_runs_and_under_the_former_rule(other):
+@pytest.mark.parametrize("other", [{"step": 18}, {"step": 8, "steps": 9}, {"rule": "huber-mean"}])
+def test_rows_of_one_site_learn_in_earlier_rounds_in_short_runs_and_under_another_rule(other):
     rows = np.random.default_rng(0).normal(size=(5, LENGTH))
     rows[1:, :100] = 0
     assert moved(rows, **other)[0][:100].all()
@@ -36,7 +36,7 @@ def test_rows_of_one_site_learn_in_earlier_rounds_in_short_runs_and_under_the_fo
 
 def test_sites_that_agree_keep_their_mean():
     rows = np.random.default_rng(0).uniform(1, 2, (5, LENGTH)) * np.resize([1, -1], LENGTH)
-    assert np.array_equal(moved(rows)[0], moved(rows, rule="remembering-huber-mean")[0])
+    assert np.array_equal(moved(rows)[0], moved(rows, rule="huber-mean")[0])
 
 
 def test_final_model_keeps_a_bound_that_momentum_had_passed():

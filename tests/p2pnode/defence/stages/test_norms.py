@@ -12,10 +12,9 @@ from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.kernels import SPAN, padded
 from p2pnode.updates.payload import Claim, UpdateFormat
 from tests.p2pnode.aggregation.test_gradient_sizes import whole
-from tests.p2pnode.defence.stages.test_accounts import LENGTH, SIGNAL, Network, pulling, unit
+from tests.p2pnode.defence.stages.test_accounts import LENGTH, SIGNAL, Network, pulling, unit, without_memory
 from tests.p2pnode.defence.test_common_model import common
 
-FORMER = "remembering-huber-mean"
 IS_SENSITIVE = np.arange(LENGTH) < 128
 CODES = np.where(IS_SENSITIVE, CODE_OF_ONE + 32, CODE_OF_ONE - 8).astype(np.uint8)
 HARM = unit(IS_SENSITIVE * 1.0)
@@ -39,17 +38,17 @@ def climbing(f):
 @pytest.mark.parametrize("lie", [0, 1, 255])
 @pytest.mark.parametrize(("n", "f"), [(4, 1), (5, 1), (7, 2), (13, 4)])
 def test_pull_at_the_sensitive_weights_is_cut_in_the_first_round(n, f, lie):
-    new, former = (sized(n, f, rule, lie).run(1, climbing(f)).model.vector @ HARM for rule in (None, FORMER))
-    assert new < 0.5 * former
+    new, plain = (one.run(1, climbing(f)).model.vector @ HARM for one in (sized(n, f, lie=lie), without_memory(n, f)))
+    assert new < 0.5 * plain
 
 
 @pytest.mark.parametrize(("n", "f"), [(5, 1), (7, 2)])
 def test_attackers_that_keep_winning_lose_their_weight(n, f):
-    new, former = (sized(n, f, rule).run(20, climbing(f)) for rule in (None, FORMER))
+    new, plain = (make(n, f).run(20, climbing(f)) for make in (sized, without_memory))
     causes = {member: one.cause for member, one in new.model.accounts.lowered().items()}
     assert causes == dict.fromkeys(range(f), "winning")
     assert max(new.factors.values()) < 0.6
-    assert new.model.vector @ HARM < 0.5 * former.model.vector @ HARM
+    assert new.model.vector @ HARM < 0.5 * plain.model.vector @ HARM
 
 
 @pytest.mark.parametrize(
@@ -62,33 +61,34 @@ def test_attackers_that_keep_winning_lose_their_weight(n, f):
     ],
     ids=["alike", "slow", "higher rate", "large batches"],
 )
-def test_honest_sites_get_the_model_of_the_former_rule(unusual, capped):
+def test_honest_sites_get_the_model_of_the_huber_mean(unusual, capped):
     """Only an update that is far longer than the others is capped, which changes the model by this share."""
 
     def change(rows, model):
         rows[0] = unusual(rows[0])
 
-    new, uncapped, former = (sized(rule=one).run(20, change).model.vector for one in (None, "sized-huber", FORMER))
-    assert np.array_equal(uncapped, former)
-    assert np.linalg.norm(new - former) <= capped * np.linalg.norm(former)
+    networks = sized(), sized(), sized(rule="huber-mean")
+    networks[1].model.cap = None
+    new, uncapped, plain = (one.run(20, change).model.vector for one in networks)
+    assert np.array_equal(uncapped, plain)
+    assert np.linalg.norm(new - plain) <= capped * np.linalg.norm(plain)
 
 
-def test_former_rule_ignores_sizes():
-    assert np.array_equal(*(make(rule=FORMER).run(5, climbing(1)).model.vector for make in (Network, sized)))
+def test_huber_mean_ignores_sizes():
+    assert np.array_equal(*(make(rule="huber-mean").run(5, climbing(1)).model.vector for make in (Network, sized)))
 
 
 @pytest.mark.parametrize("hops", [False, True])
 @pytest.mark.parametrize(("n", "f"), [(5, 1), (7, 2)])
 def test_attackers_cannot_spend_their_length_on_single_weights_that_nobody_trains(n, f, hops):
-    def planted(rule):
+    def planted(network):
         def change(rows, model):
             rows[:, :10] = 0
             pulling(lambda *_: 1.0 * (np.arange(LENGTH) == hops * network.step), f)(rows, model)
 
-        network = Network(n, f, rule)
         return network.run(10, change).model.vector[:10].sum()
 
-    assert planted(None) < 0.4 * planted(FORMER)
+    assert planted(Network(n, f)) < 0.4 * planted(without_memory(n, f))
 
 
 def test_further_norms_that_cut_all_honest_points_give_the_attacker_at_most_four_times_its_weight():
@@ -99,7 +99,7 @@ def test_further_norms_that_cut_all_honest_points_give_the_attacker_at_most_four
 def test_site_that_alone_has_a_feature_of_a_small_model_is_not_clipped_for_it():
     rows = np.random.default_rng(0).normal(size=(5, 100)).astype(np.float32)
     rows[0, 0], rows[1:, 0] = 10, 0
-    models = [common(100, rule=rule) for rule in (None, FORMER)]
+    models = [common(100, rule=rule) for rule in (None, "huber-mean")]
     for model in models:
         model.advance(0, {member: model.format.encode(row, Claim()) for member, row in enumerate(rows)})
     assert np.array_equal(*(model.vector for model in models))

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from p2pnode.aggregation.huber import huber_weights
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.defence.stages.accounts import RECOVERY, WORK_FALL
@@ -15,13 +16,11 @@ from tests.p2pnode.defence.stages.test_accounts import unit
 from tests.p2pnode.defence.stages.test_sketch import signs_of
 from tests.raising import raises
 
-FORMER = "sized-huber-mean"
-
 
 class Network:
     """The first `attackers` members pull where no honest site pulls back, and lie in their opinions."""
 
-    def __init__(self, n=5, f=1, rule=None, length=2048, attackers=None, **training):
+    def __init__(self, n=5, f=1, rule=None, length=2048, attackers=None, judged=True, **training):
         recipe = build_recipe("consensus", Committee(n, f), rule=rule, codec="float32")
         training = Training(steps=10**6, local_batch=1, momentum=0.9, lr=1.0, **training)
         self.n, self.attackers, self.step = n, f if attackers is None else attackers, 0
@@ -32,7 +31,7 @@ class Network:
         self.steep = np.arange(length) < length // 2
         self.optima = self.random.normal(size=(n, length)) / length**0.5
         self.harm = unit(self.random.normal(size=length) * ~self.steep)
-        self.judges = {one: self.judge(one) for one in range(self.attackers, n) if self.model.needs_opinions}
+        self.judges = {one: self.judge(one) for one in range(self.attackers, n) if judged}
 
     def judge(self, member):
         self.model.judges.append(Judge(len(self.steep), [*map(str, range(self.n))], bytes([member])))
@@ -47,7 +46,7 @@ class Network:
             claims = [Claim(1, number) for number in samples or [0] * self.n]
             sent = {i: self.model.format.encode(row, claims[i]) for i, row in enumerate(rows) if i not in absent}
             opinions = {one: self.judges[one].opinions() if one in self.judges else lie for one in sent}
-            self.model.advance(self.step, sent, None, opinions)
+            self.model.advance(self.step, sent, None, opinions if self.judges else None)
             self.step += 1
         return self
 
@@ -68,11 +67,11 @@ class Network:
     ],
 )
 def test_steady_pull_loses_its_weight_and_most_of_its_effect(n, f, length):
-    new, former = (Network(n, f, rule, length).run(80, reach=3) for rule in (None, FORMER))
+    new, unjudged = (Network(n, f, length=length, judged=one).run(80, reach=3) for one in (True, False))
     lowered = new.model.accounts.lowered()
     assert {member for member in lowered if lowered[member].mean < 0.5} == set(range(f))
     assert {lowered[member].cause for member in range(f)} == {"work"}
-    assert new.drift < 0.35 * former.drift
+    assert new.drift < 0.35 * unjudged.drift
 
 
 @pytest.mark.long
@@ -176,16 +175,14 @@ def test_attacker_that_knows_one_of_three_secrets_is_still_seen():
 
 
 def test_lowered_site_that_is_far_away_does_not_widen_the_radius():
-    def pull(rule):
-        network = Network(rule=rule, length=512)
-        network.model.accounts.table[3, 1] = 0.99
-        rows = network.random.normal(size=(5, 512)) / 512**0.5
-        rows[0], rows[1] = 1.4 * network.harm, -1.4 * network.harm * np.sign(rows[1])
-        rows[2:] = rows[2] + 0.1 * rows[2:]
-        sent = {member: network.model.format.encode(row, Claim()) for member, row in enumerate(rows)}
-        return network.model.advance(0, sent)[0].share
-
-    assert pull(None) < 0.25 * pull(FORMER)
+    network = Network(length=512)
+    network.model.accounts.table[3, 1] = 0.99
+    rows = network.random.normal(size=(5, 512)) / 512**0.5
+    rows[0], rows[1] = 1.4 * network.harm, -1.4 * network.harm * np.sign(rows[1])
+    rows[2:] = rows[2] + 0.1 * rows[2:]
+    sent = {member: network.model.format.encode(row, Claim()) for member, row in enumerate(rows)}
+    with_wide_radius = 5 * huber_weights(rows @ rows.T, 1, np.array([1, 0.01, 1, 1, 1]))[0]
+    assert network.model.advance(0, sent)[0].share < 0.25 * with_wide_radius
 
 
 def test_state_follows_the_names_and_has_the_forecast_size():
@@ -215,9 +212,9 @@ def test_any_updates_leave_the_judges_finite(seed):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("length", "rounds"), [(1, 100), (3, 100), (10, 100), (30, 100), (100, 100), (2000, 350)])
-def test_unlike_sites_of_a_model_that_comes_to_rest_get_the_former_model(length, rounds):
-    def final(rule):
-        network = Network(rule=rule, length=length, attackers=0)
+def test_unlike_sites_of_a_model_that_comes_to_rest_get_the_model_without_judges(length, rounds):
+    def final(judged):
+        network = Network(length=length, attackers=0, judged=judged)
         optima, curvatures = network.random.normal(3, 1, (5, length)), network.random.uniform(0.02, 0.3, (5, length))
         for step in range(rounds):
             rows = curvatures * (optima - network.model.vector)
@@ -225,7 +222,7 @@ def test_unlike_sites_of_a_model_that_comes_to_rest_get_the_former_model(length,
             network.model.advance(step, sent, None, {one: judge.opinions() for one, judge in network.judges.items()})
         return network.model.vector
 
-    assert final(None) == pytest.approx(final(FORMER), abs=0.01)
+    assert final(True) == pytest.approx(final(False), abs=0.01)
 
 
 def test_rule_is_refused_after_a_mixing_of_the_members():

@@ -195,7 +195,7 @@ def test_colluders_sample_the_same_coordinates_and_new_ones_in_each_slot():
     assert torch.equal(searched_a_little(one), searched_a_little(other))
 
 
-@pytest.mark.parametrize("rule", ["huber-mean", "group-huber-mean", "multi-krum"])
+@pytest.mark.parametrize("rule", ["huber-mean", "judged-huber-mean", "multi-krum"])
 def test_searched_fan_pulls_back_at_least_as_much_as_a_given_one(rule):
     one = context(rule, n=7, f=2, gathered=7)
     mean = one.honest.mean(0)

@@ -130,7 +130,7 @@ def test_state_of_a_section_survives_a_restart_and_reaches_a_late_peer(member):
 
 def test_released_sections_keep_their_order_in_payloads_and_in_the_common_state(tmp_path):
     """Peers of earlier releases read these bytes by their offsets."""
-    recipe = {"name": "consensus", "rule": "narrow-huber-mean", "gradient_weighting": True}
+    recipe = {"name": "consensus", "rule": "huber-mean", "gradient_weighting": True}
     scoring = {"score_every": 1, "keep_best": True}
     _, (home,) = found_network(tmp_path, 1, steps=2, recipe=recipe, scoring=scoring)
     replica = build_node(home, LogBook()).worker.replica
