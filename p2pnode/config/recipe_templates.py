@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from typing import Literal
 
 from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
-from p2pnode.config.consensus import UNSTATED_RULE
 from p2pnode.protocols.broadcasts.kinds import BROADCASTS as BROADCASTS
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8
 from p2pnode.protocols.steps.plan import What as What
@@ -54,7 +53,6 @@ class RecipeTemplate:
         circle: as in `RecipeSettings`.
         consensus: whether nodes agree on updates of one common model; see `p2pnode.config.consensus`.
         note: an assumption that no guard can check, for users.
-        unstated_rule: the rule of a genesis that names none, if that differs from `rule`. A new genesis names its rule.
         patient: whether a new asynchronous network waits for all members; see `p2pnode.protocols.steps.patience`.
         lr_cooldown: of a new network that uses the node's own SGD, and has no other schedule.
     """
@@ -72,7 +70,6 @@ class RecipeTemplate:
     circle: int | None = None
     note: str | None = None
     consensus: bool = False
-    unstated_rule: str | None = None
     patient: bool = False
     lr_cooldown: float = 0.0
 
@@ -88,7 +85,6 @@ RECIPES: dict[str, RecipeTemplate] = {
         "signed-echo",
         JUDGED_ROTATED,
         "averaging agreement by trimmed mean over signed echo, n ≥ 4f+1",
-        unstated_rule="trimmed-mean",
         patient=True,
         lr_cooldown=0.5,
     ),
@@ -99,7 +95,6 @@ RECIPES: dict[str, RecipeTemplate] = {
         (ExchangeTemplate("model", rounds="once"),),
         local_steps=10,
         consensus=True,
-        unstated_rule=UNSTATED_RULE,
     ),
     "monna": RecipeTemplate(
         "signed-echo", "nearest-neighbour", "MoNNA: nearest-neighbour averaging over signed echo, n ≥ 5f+1"
