@@ -2,6 +2,7 @@
 
 import ast
 import re
+import tomllib
 from functools import cache
 from pathlib import Path
 
@@ -13,6 +14,8 @@ PAGE = (ROOT / "docs" / "specification" / "proofs.md").read_text(encoding="utf-8
 LABEL = r"[A-Z][0-9]+"
 ROWS = re.findall(rf"^\| ({LABEL}) \|(.*)", PAGE, re.MULTILINE)
 """The label of each quoted line, and the rest of its row."""
+
+LINES = tomllib.loads((ROOT / "tests" / "proof_lines.toml").read_text(encoding="utf-8"))
 
 parse_once = cache(ast.parse)
 
@@ -29,12 +32,12 @@ def source_of(path, name):
 
 @pytest.mark.parametrize(("label", "row"), ROWS, ids=[label for label, _ in ROWS])
 def test_quoted_line_is_in_its_function(label, row):
-    path, name, line = re.findall("`([^`]+)`", row)[:3]
-    assert line in source_of(path, name), f"({label}) has changed, so check the steps that cite it"
+    path, name = re.findall("`([^`]+)`", row)[:2]
+    assert LINES[label] in source_of(path, name), f"({label}) has changed, so check the steps that cite it"
 
 
 def test_proofs_cite_each_quoted_line_and_no_other():
     labels = [label for label, _ in ROWS]
     cited = {label for group in re.findall(r"\(([^()]*)\)", PAGE) for label in re.findall(rf"\b{LABEL}\b", group)}
     assert len(labels) == len(set(labels)) > 0
-    assert cited == set(labels)
+    assert cited == set(labels) == set(LINES)
