@@ -81,7 +81,8 @@ ROOT = Path(__file__).parents[1]
 PAGE = (ROOT / "docs" / "specification" / "wire.md").read_text()
 SOURCES = [*(ROOT / "p2pnode").rglob("*.py"), *(ROOT / "p2pnode" / "protocols").glob("*.py")]
 SOURCES += (ROOT / "p2pnode/protocols/steps").glob("*.py")
-BLOCKS = dict(re.findall(r"```\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
+EXAMPLES = PAGE + (ROOT / "tests" / "wire_examples.md").read_text()
+BLOCKS = dict(re.findall(r"```\n# ([^\n]+)\n(.*?)```", EXAMPLES, re.DOTALL))
 
 
 def example(name):
