@@ -91,7 +91,7 @@ def _sections() -> Iterator[str]:
         else:
             yield f"### {kind.__name__}"
             yield _summary(kind)
-        yield from _table(kind, first_in)
+        yield from _keys(kind, first_in)
 
 
 def _parts(kind: object, shown: set[type]) -> Iterator[type]:
@@ -109,35 +109,34 @@ def _summary(kind: type) -> str:
     return _prose((inspect.getdoc(described_by(kind)) or "").partition("\n\nArgs:")[0])
 
 
-def _table(kind: type, first_in: dict[str, type]) -> Iterator[str]:
+def _keys(kind: type, first_in: dict[str, type]) -> Iterator[str]:
     """Yield the keys of a type. `first_in` has the type under which each row stands, and later ones refer to it.
 
     Keys with the same type and meaning share a row.
     """
     rows: dict[str, list[str]] = {}
     repeated: dict[type, list[str]] = {}
-    for key, hint, cells in _rows(kind):
-        from_result = _is_copied_from_result(kind, key) or cells.endswith(", as in the result.")
-        first = ResultJson if from_result else first_in.setdefault(f"{key} | {cells}", kind)
+    for key, hint, text in _rows(kind):
+        from_result = _is_copied_from_result(kind, key) or text.endswith(", as in the result.")
+        first = ResultJson if from_result else first_in.setdefault(f"{key} {text}", kind)
         if first is not kind:
             repeated.setdefault(first, []).append(f"`{key}`")
             continue
-        rows.setdefault(cells, []).append(f"`{key}`")
+        rows.setdefault(text, []).append(f"`{key}`")
         for part in _parts_in_place(hint):
-            for inner, _, inner_cells in _rows(part):
-                rows.setdefault(inner_cells, []).append(f"`{key}.{inner}`")
+            for inner, _, inner_text in _rows(part):
+                rows.setdefault(inner_text, []).append(f"`{key}.{inner}`")
     if rows:
-        lines = (f"| {', '.join(keys)} | {cells} |" for cells, keys in rows.items())
-        yield "\n".join(["| key | type | meaning |", "| --- | --- | --- |", *lines])
+        yield "\n".join(f"- {', '.join(keys)} {text}" for text, keys in rows.items())
     for earlier, keys in repeated.items():
         yield f"As in {_words(earlier)}: {', '.join(keys)}."
 
 
 def _rows(kind: type) -> Iterator[tuple[str, object, str]]:
-    """Yield each key of a type with its own type, and with the further cells of its row."""
+    """Yield each key of a type with its own type, and with the rest of its line."""
     described, optional = meanings(kind), vars(kind)["__optional_keys__"]
     for key, hint in get_type_hints(kind).items():
-        yield key, hint, f"{_words(hint)}{', optional' * (key in optional)} | {described[key]}"
+        yield key, hint, f"({_words(hint)}{', optional' * (key in optional)}): {described[key]}"
 
 
 def _parts_in_place(hint: object) -> Iterator[type]:
@@ -156,7 +155,7 @@ def _is_copied_from_result(kind: type, key: str) -> bool:
 
 
 def _words(hint: object) -> str:
-    """Return a type in the words of JSON, with a link to each table that it names."""
+    """Return a type in the words of JSON, with a link to each section that it names."""
     origin, inner = get_origin(hint), get_args(hint)
     if isinstance(hint, type) and is_typeddict(hint):
         return "object" if hint.__name__ in _IN_PLACE else f"[{hint.__name__}](#{hint.__name__.lower()})"
