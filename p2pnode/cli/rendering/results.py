@@ -91,4 +91,5 @@ def violations(result: "SweepJson") -> list[str]:
 
 
 def _relative(count: int, fault_free: int) -> str:
-    return f"{count:,} ({count / fault_free:.2f} × fault-free runs)"
+    """A node without peers sends nothing, so there is no ratio."""
+    return f"{count:,} ({count / fault_free:.2f} × fault-free runs)" if fault_free else f"{count:,}"
