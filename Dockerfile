@@ -57,12 +57,12 @@ RUN pip install --no-compile -c constraints.txt "$TORCH" \
 # What was built of the empty packages must not stay: it is newer than the code, and would be taken for it.
 COPY pyproject.toml setup.py ./
 RUN mkdir p2pnode protocols \
-    && echo '__version__ = "0"' > p2pnode/__init__.py && touch protocols/__init__.py README.md LICENSE \
+    && echo '__version__ = "0"' > p2pnode/version.py && touch p2pnode/__init__.py protocols/__init__.py README.md LICENSE \
     && pip install --no-compile -c constraints.txt . \
     && pip uninstall --yes p2pnode \
     && rm -rf build
 # The packages of the user's script, which may have other versions than the tested ones. A line may name our version.
-COPY p2pnode/__init__.py p2pnode/
+COPY p2pnode/version.py p2pnode/
 COPY scripts/lan_requirements.py scripts/
 # The brackets make these files optional, but COPY needs one that exists. `scripts/lan` writes the archive.
 COPY LICENSE .requirements.ta[r] file[s]/requirements.tx[t] wanted/

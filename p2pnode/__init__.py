@@ -13,6 +13,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from p2pnode.system import start_directory as _start_directory  # noqa: F401  before the program changes its directory
+from p2pnode.version import __version__
 
 if TYPE_CHECKING:
     from p2pnode.aggregator import Aggregator as Aggregator
@@ -31,8 +32,6 @@ if TYPE_CHECKING:
     from p2pnode.node.steps.step_worker import Step as Step
     from p2pnode.sitedata.evaluation.comparison import compare as compare
     from p2pnode.training.tasks.user_task import task as task
-
-__version__ = "1.2.0"
 
 if sys.platform == "win32":
     raise ImportError(

@@ -66,7 +66,7 @@ def test_wheel_from_a_zip_file_without_links_has_every_module_and_nothing_else(t
 
 
 def test_empty_packages_of_the_dockerfile_can_be_built(tmp_path):
-    """The image installs the libraries through them, and the build reads a version from `p2pnode/__init__.py`."""
+    """The image installs the libraries through them, and the build reads a version from `p2pnode/version.py`."""
     (commands,) = re.findall(r"(?s)RUN (mkdir p2pnode .*?)&& pip install", (ROOT / "Dockerfile").read_text())
     subprocess.run(["sh", "-c", commands], cwd=tmp_path, check=True)
     assert "p2pnode/__init__.py" in zipfile.ZipFile(build_wheel(tmp_path)).namelist()

@@ -44,6 +44,7 @@ def test_core_loads_no_other_module_through_its_packages():
     others = {name for name in loaded if name.startswith("p2pnode")} - files().keys() - packages
     assert others == {
         "p2pnode.system.start_directory",
+        "p2pnode.version",
     }
 
 

@@ -5,12 +5,12 @@ from typing import Annotated
 
 import typer
 
-from p2pnode import __version__
 from p2pnode.cli.console import findings_as_json, print_status
 from p2pnode.cli.lazy_commands import LazyGroup
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError, full_disk_errors, plain_interrupts
 from p2pnode.system.access import access_errors
 from p2pnode.system.user_text import prepare_streams
+from p2pnode.version import __version__
 
 __all__ = ["app", "run"]
 

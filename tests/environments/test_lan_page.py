@@ -423,7 +423,7 @@ def test_command_that_needs_the_home_pauses_the_node(remaining):
 
 def test_updated_clone_runs_the_updated_code(machines, studied):
     a = machines["a"]
-    source = a.clone / "p2pnode/__init__.py"
+    source = a.clone / "p2pnode/version.py"
     source.write_text(re.sub(r'__version__ = ".*"', '__version__ = "99.0.0"', source.read_text()))
     assert "Successfully installed torch" not in a.run("scripts/lan start", patience_s=BUILD_S)
     assert "99.0.0" in a.run(VERSION)

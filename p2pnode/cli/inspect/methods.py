@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator
 
-from p2pnode import __version__
 from p2pnode.cli.rendering.estimates import MEASURES, amount, has_ratios, mean_time
 from p2pnode.cli.rendering.names import Names
 from p2pnode.cli.rendering.testnet import convergence
@@ -16,6 +15,7 @@ from p2pnode.outputs.summary import NewtonJson
 from p2pnode.sitedata.study_table import ALL_SITES
 from p2pnode.sitedata.wording import counted
 from p2pnode.system.network_name import network_name
+from p2pnode.version import __version__
 
 _REGRESSIONS = {
     "linear": "linear regression",

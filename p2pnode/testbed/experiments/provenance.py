@@ -11,7 +11,6 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from p2pnode import __version__
 from p2pnode.aggregation import plugins as rules
 from p2pnode.config.genesis import RecipeSettings
 from p2pnode.config.recipe_templates import RECIPES, default_rule
@@ -23,6 +22,7 @@ from p2pnode.system.user_files import with_line_feeds
 from p2pnode.testbed.attacks import registry as attacks
 from p2pnode.testbed.simulation.trial import Trial
 from p2pnode.training.tasks import registry as tasks
+from p2pnode.version import __version__
 
 
 @cache
