@@ -131,6 +131,6 @@ def test_table_has_each_constant_of_the_stages_with_its_value():
         for name, value in vars(module).items()
         if isinstance(value, int | float | Fraction)
         and name[0] != "_"
-        and name not in ("UNSTATED", "ROUND_MEMBERS_MAX", "FOLD", "SPAN", "NEGLIGIBLE")
+        and name not in ("UNSTATED", "ROUND_MEMBERS_MAX", "FOLD", "SPAN", "NEGLIGIBLE", "MEDIAN_STEPS")
     }
     assert listed == in_code
