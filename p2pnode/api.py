@@ -44,7 +44,8 @@ from p2pnode.sitedata.statistics import Scaler
 from p2pnode.system.start_directory import located
 from p2pnode.training import notices
 from p2pnode.training.devices import is_gpu, occupied_gpus, wait_for
-from p2pnode.training.evaluation.scoring import BatchLoss, Metric
+from p2pnode.training.evaluation.metrics import Metric
+from p2pnode.training.evaluation.scoring import BatchLoss
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.parameters.flat_model import unflatten
 from p2pnode.training.parameters.methods import invoke

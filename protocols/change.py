@@ -15,13 +15,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from p2pnode.protocols import votes
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import STEP_MAX, Digest, PeerId, Signature, SigningRequest, Verify
-from p2pnode.protocols.votes import Prepare as Prepare
-from p2pnode.protocols.votes import Signatures as Signatures
-from p2pnode.protocols.votes import Wish as Wish
-from p2pnode.protocols.votes import all_hold, all_signed
-from p2pnode.protocols.votes import commit as commit
-from p2pnode.protocols.votes import prepare as prepare
-from p2pnode.protocols.votes import verify_decision as verify_decision
+from p2pnode.protocols.votes import Prepare, Signatures, Wish, all_hold, all_signed
 
 DOCUMENT_BYTES_MAX = 8192
 """The largest size of a document that describes a change, in bytes.

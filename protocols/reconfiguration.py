@@ -35,9 +35,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from p2pnode.protocols.ballots import Ballots, Votes
-from p2pnode.protocols.ballots import BallotTimer as BallotTimer
-from p2pnode.protocols.ballots import StartTimer as StartTimer
+from p2pnode.protocols.ballots import Ballots, BallotTimer, StartTimer, Votes
 from p2pnode.protocols.change import (
     DOCUMENT_BYTES_MAX,
     STOP_KEY,
@@ -52,7 +50,6 @@ from p2pnode.protocols.change import (
     Offer,
     Prepared,
     Renewal,
-    Signatures,
     Stop,
     approval,
     are_close,
@@ -66,6 +63,7 @@ from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Signature
 from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.votes import Signatures
 
 OPEN_DOCUMENTS_MAX = 8
 """The most proposed changes for which one member's approvals are kept at a time. A newer one replaces the oldest."""

@@ -1,7 +1,8 @@
 """Short constructors of what members sign to change their network, with the ideal signatures of `tests.ideal`."""
 
-from p2pnode.protocols import change
-from p2pnode.protocols.change import Approval, Carried, Commit, Decision, Offer, Prepare, Prepared, Stop
+from p2pnode.protocols import change, votes
+from p2pnode.protocols.change import Approval, Carried, Commit, Decision, Offer, Prepared, Stop
+from p2pnode.protocols.votes import Prepare
 from tests.ideal import NETWORK, sign
 
 QUORUM = (0, 1, 2)
@@ -35,19 +36,19 @@ def offer(ballot, wanted):
 
 
 def prepare(member, ballot, wanted):
-    return Prepare(ballot, wanted.digest, sign(member, change.prepare(NETWORK, ballot, wanted.digest).statement))
+    return Prepare(ballot, wanted.digest, sign(member, votes.prepare(NETWORK, ballot, wanted.digest).statement))
 
 
 def prepared(ballot, wanted, *members):
-    request = change.prepare(NETWORK, ballot, wanted.digest)
+    request = votes.prepare(NETWORK, ballot, wanted.digest)
     return Prepared(ballot, wanted, signatures(request, *(members or QUORUM)))
 
 
 def commit(member, ballot, wanted):
-    request = change.commit(NETWORK, ballot, wanted.digest)
+    request = votes.commit(NETWORK, ballot, wanted.digest)
     return Commit(prepared(ballot, wanted), sign(member, request.statement))
 
 
 def decision(ballot, wanted, *members):
-    request = change.commit(NETWORK, ballot, wanted.digest)
+    request = votes.commit(NETWORK, ballot, wanted.digest)
     return Decision(ballot, wanted, signatures(request, *(members or QUORUM)))

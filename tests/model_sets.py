@@ -14,6 +14,7 @@ from p2pnode.node.rounds.certified.certificate import Certificate, LeftOutRun, b
 from p2pnode.node.rounds.certified.manifest import Manifest, outline
 from p2pnode.protocols import change
 from p2pnode.protocols.rounds.messages import ModelCertificate, seal
+from p2pnode.protocols.votes import commit
 from p2pnode.storage.homes.run_changes import keep_inputs, replace_genesis
 from p2pnode.training.parameters import weights
 
@@ -35,7 +36,7 @@ def with_steps(genesis, steps, keys=KEYS):
     """Returns the genesis after the members have decided on these steps, and that decision as a certificate has it."""
     document = ChangeDocument(network=genesis.network.hex(), steps=steps)
     wanted = change.Change(document.encoded, min(steps, genesis.training.steps))
-    statement = change.commit(genesis.network, 0, wanted.digest).statement
+    statement = commit(genesis.network, 0, wanted.digest).statement
     decision = change.Decision(0, wanted, tuple((at, key.sign(statement)) for at, key in enumerate(keys.values())))
     return next_genesis(genesis, document, wanted.step), {genesis.network.hex(): encode(decision).hex()}
 

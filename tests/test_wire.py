@@ -25,7 +25,7 @@ from p2pnode.config.recipe import build_recipe
 from p2pnode.config.settings import split_address
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import WireError
-from p2pnode.monitoring.usage import Usage
+from p2pnode.monitoring.usage_message import Usage
 from p2pnode.network import codec
 from p2pnode.network.codec import (
     Described,
@@ -49,14 +49,10 @@ from p2pnode.protocols.change import (
     Commit,
     Decision,
     Offer,
-    Prepare,
     Prepared,
     Renewal,
     Stop,
-    Wish,
     approval,
-    commit,
-    prepare,
     stop,
 )
 from p2pnode.protocols.committee import Committee
@@ -74,6 +70,7 @@ from p2pnode.protocols.effects import (
 from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.header import FLOAT32, Header, PeerId, SignedHeader, Slot
 from p2pnode.protocols.rounds.messages import RoundMessage
+from p2pnode.protocols.votes import Prepare, Wish, commit, prepare
 from p2pnode.storage.vector_store import Admission
 from tests.loopback import PATIENCE_S, LogBook, found_network, until
 

@@ -6,7 +6,6 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.aggregation.influence import weights as weights
 from p2pnode.aggregation.registry import find
 
 Sample = NDArray[np.float64]
@@ -41,7 +40,7 @@ def excluded_fraction(name: str, sample: Sample, f: int, kept: Collection[int]) 
 
 
 def is_plain_mean(name: str, f: int) -> bool:
-    """Whether every vector has the weight 1. The estimate of `weights` misses that if one vector lies far off."""
+    """Whether every vector has the weight 1. The estimate of `influence` misses that if one vector lies far off."""
     kernel = find(name).kernel
     return left_out(name) == "coordinates" and (
         kernel == "coordinate:mean" or (not f and kernel != "coordinate:median")

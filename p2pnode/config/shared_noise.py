@@ -11,8 +11,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from p2pnode.findings import Finding, Refusal
-from p2pnode.protocols.committee import hidden_shares as hidden_shares
-from p2pnode.protocols.committee import masks_resist_byzantine
+from p2pnode.protocols.committee import hidden_shares, masks_resist_byzantine
 
 ENTRY_BITS = 80
 """The number of bits in each entry of a masked vector under shared noise.

@@ -19,9 +19,13 @@ from p2pnode.extensions.user_code import is_code_reference, user_code_errors
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.final_weights import base_files, pretrained
 from p2pnode.node.final_weights.changed_weights import with_changed
-from p2pnode.node.final_weights.saving import code_has_base, file_content, folder_description, is_compact, run_metadata
-from p2pnode.node.final_weights.saving import final_content as final_content
-from p2pnode.node.final_weights.saving import save_final as save_final
+from p2pnode.node.final_weights.saving import (
+    code_has_base,
+    file_content,
+    folder_description,
+    is_compact,
+    run_metadata,
+)
 from p2pnode.node.final_weights.set_labels import left_out_in, set_metadata
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.rounds.certified.folder_metadata import for_folder

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.aggregation import contribution
+from p2pnode.aggregation import contribution, influence
 from p2pnode.aggregation.limits import measured_limit
 from p2pnode.arrays.series import Series
 from p2pnode.arrays.vectors import WireVector, from_wire
@@ -307,7 +307,7 @@ class History:
             coordinates = np.stack([(from_wire(row, indices) * factors).sum(axis=1) for row in (*rows, aggregate)])
         excluded = contribution.excluded_fraction(rule, coordinates[:-1], self._exchanging.f, included)
         plain = contribution.is_plain_mean(rule, self._exchanging.f)
-        return distance, excluded, np.ones(len(rows)) if plain else contribution.weights(sample, outcome), coordinates
+        return distance, excluded, np.ones(len(rows)) if plain else influence.weights(sample, outcome), coordinates
 
     def record_step(
         self, step: int, spent: Mapping[str, float], received: Callable[[Slot], Collection[PeerId]]

@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from p2pnode.monitoring.situation.state import Advice
-from p2pnode.monitoring.usage_message import FULL_WEIGHT, RARELY, STEPS_MIN
-from p2pnode.monitoring.usage_message import Usage as Usage
+from p2pnode.monitoring.usage_message import FULL_WEIGHT, RARELY, STEPS_MIN, Usage
 from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.protocols.header import PeerId

@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from p2pnode.monitoring.log import Log, code_of
 from p2pnode.monitoring.situation.advice import why_uncounted
 from p2pnode.monitoring.situation.state import Knowledge, RunState
-from p2pnode.monitoring.usage import WINDOW_STEPS, Usage, UsageBook
+from p2pnode.monitoring.usage import WINDOW_STEPS, UsageBook
+from p2pnode.monitoring.usage_message import Usage
 from p2pnode.protocols.header import PeerId
 
 _REPORT_EVERY_S = 5.0

@@ -29,11 +29,9 @@ from p2pnode.protocols.change import (
     Commit,
     Decision,
     Offer,
-    Prepare,
     Prepared,
     Renewal,
     Stop,
-    Wish,
 )
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.effects import (
@@ -80,6 +78,7 @@ from p2pnode.protocols.rounds.messages import (
     Vouch,
     WantSeeds,
 )
+from p2pnode.protocols.votes import Prepare, Wish
 
 MESSAGE_BYTES_MAX = 128 * 1024
 """The largest size of an encoded message, in bytes.

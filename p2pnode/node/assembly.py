@@ -10,7 +10,6 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.core import NodeCore
 from p2pnode.node.core_start import CoreStart
-from p2pnode.node.core_start import RoundsStart as RoundsStart
 from p2pnode.node.engine import Engine
 from p2pnode.node.rounds.round_engine import RoundEngine, RoundHandler
 from p2pnode.protocols.committee import Committee

@@ -43,11 +43,12 @@ from p2pnode.node.events import (
     TransferMessage,
 )
 from p2pnode.node.finished_peers import FinishedPeers
+from p2pnode.protocols.ballots import BallotTimer, StartTimer
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.protocol import Context
-from p2pnode.protocols.reconfiguration import BallotTimer, ChangeEffect, Decided, Reconfiguration, StartTimer
+from p2pnode.protocols.reconfiguration import ChangeEffect, Decided, Reconfiguration
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
 

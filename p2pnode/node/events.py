@@ -9,10 +9,11 @@ from typing import Any, TypeAlias
 
 from p2pnode.arrays.vectors import NO_VECTOR, Vector, WireVector
 from p2pnode.network.codec import Available, Notice
+from p2pnode.protocols.ballots import BallotTimer
 from p2pnode.protocols.change import Change, ChangeMessage
 from p2pnode.protocols.effects import Aggregate, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, Header, PeerId, Slot
-from p2pnode.protocols.reconfiguration import BallotTimer, Decided, Remember, SendChange
+from p2pnode.protocols.reconfiguration import Decided, Remember, SendChange
 from p2pnode.protocols.rounds.effects import RoundAction, RoundEvent, RoundTimer
 from p2pnode.protocols.steps.effects import Aggregated as Aggregated
 from p2pnode.protocols.steps.effects import ApplyGradient as ApplyGradient

@@ -16,7 +16,6 @@ from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
 from p2pnode.protocols.committee import Committee, handover_quorum, one_honest_quorum
-from p2pnode.protocols.committee import staying_min as staying_min
 from p2pnode.protocols.header import PeerId
 
 

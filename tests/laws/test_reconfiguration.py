@@ -7,9 +7,11 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pnode.protocols.change import Approval, Carried, Change, Commit, Decision, Offer, Prepare, Renewal, Stop, Wish
+from p2pnode.protocols.ballots import BallotTimer
+from p2pnode.protocols.change import Approval, Carried, Change, Commit, Decision, Offer, Renewal, Stop
 from p2pnode.protocols.effects import ReportFault
-from p2pnode.protocols.reconfiguration import BallotTimer, Reconfiguration
+from p2pnode.protocols.reconfiguration import Reconfiguration
+from p2pnode.protocols.votes import Prepare, Wish
 from tests.changes import approval, commit, decision, offer, prepare, prepared, stop
 from tests.ideal import JUNK, party
 from tests.laws.test_laws import weight

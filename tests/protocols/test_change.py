@@ -5,16 +5,9 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.protocols import change
-from p2pnode.protocols.change import (
-    DOCUMENT_BYTES_MAX,
-    STOP_SPREAD_MAX,
-    Change,
-    Offer,
-    Renewal,
-    are_close,
-    verify_decision,
-)
+from p2pnode.protocols.change import DOCUMENT_BYTES_MAX, STOP_SPREAD_MAX, Change, Offer, Renewal, are_close
 from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.votes import verify_decision
 from tests.changes import carried, decision, prepared, stops
 from tests.ideal import NETWORK, verify
 

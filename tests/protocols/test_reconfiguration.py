@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.protocols import change
+from p2pnode.protocols.ballots import BallotTimer, StartTimer
 from p2pnode.protocols.change import (
     STOP_MARGIN,
     STOP_SPREAD,
@@ -13,10 +14,8 @@ from p2pnode.protocols.change import (
     Change,
     Commit,
     Offer,
-    Prepare,
     Renewal,
     Stop,
-    Wish,
 )
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.errors import UsageError
@@ -25,14 +24,13 @@ from p2pnode.protocols.reconfiguration import (
     BALLOT_S,
     NEW_DOCUMENTS_MAX,
     OPEN_DOCUMENTS_MAX,
-    BallotTimer,
     Decided,
     Memory,
     Reconfiguration,
     Remember,
     SendChange,
-    StartTimer,
 )
+from p2pnode.protocols.votes import Prepare, Wish
 from tests.changes import approval, carried, commit, decision, offer, prepare, prepared, stop
 from tests.ideal import JUNK, Signer, party
 

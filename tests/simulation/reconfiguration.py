@@ -14,6 +14,7 @@ from heapq import heappop, heappush
 from random import Random
 
 from p2pnode.protocols import change
+from p2pnode.protocols.ballots import StartTimer
 from p2pnode.protocols.change import (
     STOP_SPREAD,
     STOP_SPREAD_MAX,
@@ -23,12 +24,9 @@ from p2pnode.protocols.change import (
     Commit,
     Decision,
     Offer,
-    Prepare,
     Prepared,
     Renewal,
     Stop,
-    Wish,
-    verify_decision,
 )
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import ReportFault
@@ -41,8 +39,8 @@ from p2pnode.protocols.reconfiguration import (
     Reconfiguration,
     Remember,
     SendChange,
-    StartTimer,
 )
+from p2pnode.protocols.votes import Prepare, Wish, commit, prepare, verify_decision
 from p2pnode.testbed.simulation.invariants import Violation
 from tests.ideal import JUNK, NETWORK, Signer, party, sign, verify
 
@@ -196,7 +194,7 @@ class Liars:
                 self.commit(sender, prepared)
 
     def remember_offer(self, offer):
-        votes = self.votes_of_all(change.prepare(NETWORK, offer.ballot, offer.change.digest))
+        votes = self.votes_of_all(prepare(NETWORK, offer.ballot, offer.change.digest))
         self.prepares.setdefault((offer.ballot, offer.change.digest), (offer.change, votes))
 
     def tell(self, liar, message, *victims):
@@ -246,7 +244,7 @@ class Liars:
             self.commit(self.world.random.choice(self.world.honest), prepared)
 
     def commit(self, victim, prepared):
-        request = change.commit(NETWORK, prepared.ballot, prepared.change.digest)
+        request = commit(NETWORK, prepared.ballot, prepared.change.digest)
         for liar, signature in self.votes_of_all(request).items():
             self.tell(liar, Commit(prepared, signature), victim)
 

@@ -7,7 +7,6 @@ import torch
 from torch import Tensor
 
 from p2pnode.aggregation.kernels import gpu
-from p2pnode.aggregation.kernels.interface import NonFiniteInput as NonFiniteInput
 from p2pnode.aggregation.kernels.interface import Weights
 from p2pnode.aggregation.rows import Rows, each
 

@@ -12,9 +12,9 @@ from p2pnode.config.settings.declaration import Choices, Tell
 from p2pnode.config.settings.network import Files
 from p2pnode.config.settings.table import OPTIONS, require_limits
 from p2pnode.config.settings.training import WITH_PRIVACY, TrainingFields
-from p2pnode.config.shared_noise import MULTIPLIER_MIN, hidden_shares
+from p2pnode.config.shared_noise import MULTIPLIER_MIN
 from p2pnode.findings import Finding, Refusal
-from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.committee import Committee, hidden_shares
 
 _TABLE_ROUNDS_MAX = 100
 

@@ -16,10 +16,11 @@ from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalMissin
 from p2pnode.legacy.formats import DECISION, VOTES
 from p2pnode.network.codec import decode, decode_memory, encode, encode_memory
 from p2pnode.protocols import votes
-from p2pnode.protocols.change import STOP_KEY, Decision, verify_decision
+from p2pnode.protocols.change import STOP_KEY, Decision
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
+from p2pnode.protocols.votes import verify_decision
 from p2pnode.storage.homes.run_changes import continue_run, take_up
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.journal import lost_signatures

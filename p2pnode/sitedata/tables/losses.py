@@ -9,7 +9,8 @@ from torch.nn import functional
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.sitedata.evaluation.concordance import Pairs
 from p2pnode.sitedata.tables.rows import target_of
-from p2pnode.training.evaluation.scoring import BatchLoss, Metric
+from p2pnode.training.evaluation.metrics import Metric
+from p2pnode.training.evaluation.scoring import BatchLoss
 
 _EXPONENT_MAX = 20.0
 """Beyond it, the exponential of Poisson's loss goes on as its tangent, so that no gradient overflows."""

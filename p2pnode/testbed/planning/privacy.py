@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from p2pnode.aggregation.registry import find
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
-from p2pnode.config.shared_noise import Shares, hidden_shares
-from p2pnode.protocols.committee import Committee
+from p2pnode.config.shared_noise import Shares
+from p2pnode.protocols.committee import Committee, hidden_shares
 from p2pnode.training.differential_privacy.private_gradients import plan_budget
 
 _NOISE = "z by the budget's accountant, for samples that take part with probability batch/samples"

@@ -21,8 +21,7 @@ from p2pnode.errors import ConfigError, UserCodeError
 from p2pnode.extensions.user_code import describe_error, user_code_errors
 from p2pnode.training.datasets.batches import Batch, call, is_finite, tensors_in
 from p2pnode.training.devices import CPU, widest_float, without_default_gpu
-from p2pnode.training.evaluation.metrics import Metric as Metric
-from p2pnode.training.evaluation.metrics import Metrics
+from p2pnode.training.evaluation.metrics import Metric, Metrics
 
 _Call: TypeAlias = tuple[Any, dict[str, Any], Tensor]
 

@@ -21,7 +21,8 @@ from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.datasets.partition import Stream, part_size, partition, seed_sequence
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.datasets.samples import Samples
-from p2pnode.training.evaluation.scoring import BatchLoss, Metric
+from p2pnode.training.evaluation.metrics import Metric
+from p2pnode.training.evaluation.scoring import BatchLoss
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.flat_model import exchanged_parameters

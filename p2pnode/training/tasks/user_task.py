@@ -22,7 +22,8 @@ from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.devices import has_default_gpu
-from p2pnode.training.evaluation.scoring import BatchLoss, Metric
+from p2pnode.training.evaluation.metrics import Metric
+from p2pnode.training.evaluation.scoring import BatchLoss
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.parameters.flat_model import copied
 from p2pnode.training.parameters.personal import Personal, personal_part

@@ -8,9 +8,10 @@ import pytest
 import uvloop
 
 from p2pnode.aggregation import aggregate
-from p2pnode.aggregation.contribution import weights
+from p2pnode.aggregation.influence import weights
 from p2pnode.monitoring.situation.state import PeerState, RunState
-from p2pnode.monitoring.usage import WINDOW_STEPS, Usage, UsageBook
+from p2pnode.monitoring.usage import WINDOW_STEPS, UsageBook
+from p2pnode.monitoring.usage_message import Usage
 from p2pnode.monitoring.usage_reports import UsageReporter
 from p2pnode.node.runtime.lost_steps import WorkRecord
 from tests.loopback import LogBook, found_network, until

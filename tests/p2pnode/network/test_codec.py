@@ -15,7 +15,7 @@ from p2pnode.config.identity import batch_signatures
 from p2pnode.config.identity.batch_signatures import LENGTHS
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.errors import Malformed, NonCanonical, WireError
-from p2pnode.monitoring.usage import Usage
+from p2pnode.monitoring.usage_message import Usage
 from p2pnode.network.codec import (
     EVIDENCE_MAGIC,
     HELD_MAX,
@@ -45,11 +45,9 @@ from p2pnode.protocols.change import (
     Commit,
     Decision,
     Offer,
-    Prepare,
     Prepared,
     Renewal,
     Stop,
-    Wish,
 )
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.effects import (
@@ -84,6 +82,7 @@ from p2pnode.protocols.rounds.messages import (
     WantSeeds,
 )
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
+from p2pnode.protocols.votes import Prepare, Wish
 
 fuzz = settings(max_examples=200)
 

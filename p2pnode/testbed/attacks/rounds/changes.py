@@ -5,6 +5,7 @@ from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
+from p2pnode.protocols.ballots import BallotTimer
 from p2pnode.protocols.change import (
     STOP_MARGIN,
     Approval,
@@ -17,7 +18,7 @@ from p2pnode.protocols.change import (
 )
 from p2pnode.protocols.header import PeerId, Signature
 from p2pnode.protocols.protocol import Context
-from p2pnode.protocols.reconfiguration import BallotTimer, ChangeEffect, Memory, Reconfiguration, SendChange
+from p2pnode.protocols.reconfiguration import ChangeEffect, Memory, Reconfiguration, SendChange
 from p2pnode.testbed.attacks.forged_messages import Sign
 
 LIES = ("silence", "early-stop", "late-stop", "false-proof", "late-offer", "false-accusation")

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from p2pnode.aggregation.kernels import cpu, cpu_distance, dispatch, llvm
+from p2pnode.aggregation.kernels.interface import NonFiniteInput
 from p2pnode.aggregation.rules import coordinate, distance
 
 SPECIAL = [0.0, -0.0, 1.0, -1.0, 1e-45, -1e-45, 1e-39, 3e38, -3e38, 1e4, 1e4 + 1e-3]
@@ -218,7 +219,7 @@ def test_rows_of_weight_0_are_not_read_if_each_sum_is_one_row():
 def test_weighted_sums_that_are_not_finite_are_detected(row, place):
     vectors = torch.ones(4, 20_003)
     vectors[row, place] = torch.nan
-    with pytest.raises(dispatch.NonFiniteInput):
+    with pytest.raises(NonFiniteInput):
         cpu.mean_of_ranks(vectors, 1, 3, np.full((4, 4), 1 / 4))
 
 

@@ -17,7 +17,8 @@ from p2pnode.node.membership.founding.guest import Guest, Refused
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import create_home
-from p2pnode.protocols.change import Change, Decision, commit
+from p2pnode.protocols.change import Change, Decision
+from p2pnode.protocols.votes import commit
 from tests.commands import Keyboard
 from tests.loopback import found_network
 from tests.p2pnode.config.test_changes import change

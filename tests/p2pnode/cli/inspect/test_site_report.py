@@ -10,7 +10,7 @@ from p2pnode import cli
 from p2pnode.cli.inspect import report
 from p2pnode.cli.inspect.site_report import site_report
 from p2pnode.monitoring.log import events_in, open_log, read_log
-from p2pnode.monitoring.usage import Usage
+from p2pnode.monitoring.usage_message import Usage
 from p2pnode.node.runtime.build import build_node
 from p2pnode.outputs.report import SiteContentJson
 from tests.browser import chromium, tab

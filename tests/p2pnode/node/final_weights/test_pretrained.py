@@ -7,8 +7,9 @@ from torch import nn
 
 from p2pnode import attach, fit
 from p2pnode.config.genesis import Genesis
-from p2pnode.export.trained_model import export_from_home, save_final
+from p2pnode.export.trained_model import export_from_home
 from p2pnode.extensions.user_code import import_object
+from p2pnode.node.final_weights.saving import save_final
 from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
 from p2pnode.node.runtime.task_setup import describe_task, load_start
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint

@@ -20,9 +20,10 @@ from p2pnode.node.membership.decisions import (
     successor,
 )
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
-from p2pnode.protocols.change import STOP_KEY, Change, Decision, commit, prepare
+from p2pnode.protocols.change import STOP_KEY, Change, Decision
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.reconfiguration import Memory
+from p2pnode.protocols.votes import commit, prepare
 from tests.p2pnode.config.test_changes import change
 from tests.raising import raises
 

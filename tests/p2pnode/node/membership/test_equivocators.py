@@ -16,10 +16,11 @@ from p2pnode.node.membership.equivocators import equivocators
 from p2pnode.node.membership.owner import Owner
 from p2pnode.node.runtime.build import open_run
 from p2pnode.node.runtime.fault_log import FaultLog
-from p2pnode.protocols.change import Change, Decision, commit
+from p2pnode.protocols.change import Change, Decision
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import FLOAT32, Header, SignedHeader, Slot
+from p2pnode.protocols.votes import commit
 from p2pnode.storage.homes.run_changes import take_up
 from p2pnode.storage.proposals import Proposal, Proposals, approve, approved, save_proposals
 from p2pnode.storage.signer import DurableSigner

@@ -14,7 +14,8 @@ import p2pnode
 from p2pnode.cli.draft.continuation import certified_models
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
-from p2pnode.export.trained_model import export_from_home, final_content
+from p2pnode.export.trained_model import export_from_home
+from p2pnode.node.final_weights.saving import final_content
 from p2pnode.node.runtime.task_setup import load_start
 from p2pnode.storage.start_file import StartFile, write_parts
 from p2pnode.training.parameters import weights
