@@ -66,7 +66,7 @@ def _row(file: Path, workload: str, column: _Column) -> worst_cases.Row:
             worst = {row.run.split()[0]: row for row in worst_cases.rows_of(known, grid, grids[grid])}
             if row := worst.get(column.run) or worst_cases.row_of(known, grid, column.run):
                 return row
-    raise LookupError(f"{file} lacks {column} of {workload} with its rule and revision. Measure it again.")
+    raise LookupError(f"{file} lacks {column} of {workload} with its rule. Measure it again.")
 
 
 def _cell(workload: str, column: _Column) -> str:

@@ -3,7 +3,6 @@
 import numpy as np
 
 from benchmarks.estimates import rounds
-from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.regression.model_fit import fit_in_one_place
@@ -21,10 +20,10 @@ def logistic_rows(sizes, effects, *, correlation=0.0, level=0.0, seed=0):
 
 
 class OfRows:
-    def __init__(self, rows, f, revision=REVISION):
+    def __init__(self, rows, f):
         columns = tuple(Column(name=f"x{index}") for index in range(rows[0][0].shape[1]))
         schema = DataSchema(statistics="agreed", columns=columns, target=Column(name="y", categories=("0", "1")))
-        super().__init__(schema, [SiteModel(schema, Scaler.of_schema(schema), x, y) for x, y in rows], f, revision)
+        super().__init__(schema, [SiteModel(schema, Scaler.of_schema(schema), x, y) for x, y in rows], f)
 
     @property
     def effects(self):

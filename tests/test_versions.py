@@ -30,16 +30,6 @@ UNRELATED = {
     "p2pnode/training/notices.py": {"own._version"},
 }
 
-OF_GENESIS_AND_WIRE = (
-    "p2pnode/config/round_settings.py",
-    "p2pnode/network/link.py",
-    "p2pnode/network/mesh.py",
-    "p2pnode/node/rounds/round_driver.py",
-    "p2pnode/node/rounds/scores/claims.py",
-    "p2pnode/node/steps/step_driver.py",
-)
-"""These files still compare the version or the revision of a genesis, or the wire version of a link."""
-
 
 def name_of(node):
     """The name of a variable or an attribute, or the key by which a value is looked up."""
@@ -72,7 +62,7 @@ def test_no_other_code_compares_a_version_or_a_revision():
     found = {}
     for file in (file for package in ("p2pnode", "protocols") for file in (ROOT / package).rglob("*.py")):
         name, source = file.relative_to(ROOT).as_posix(), file.read_text()
-        if not name.startswith(ALLOWED + OF_GENESIS_AND_WIRE) and re.search("(?i)version|revision", source):
+        if not name.startswith(ALLOWED) and re.search("(?i)version|revision", source):
             found[name] = compared(source)
     assert {name: parts for name, parts in found.items() if parts} == UNRELATED
 

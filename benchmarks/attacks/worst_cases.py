@@ -41,7 +41,6 @@ class Row:
     rounds: int
     local_steps: int
     rule: str | None
-    revision: int | None
     score: float
     worst_seed: float
     loss: float | None
@@ -71,7 +70,7 @@ def worst_cases(
 
 
 def stored_grids(known: Results, rule: str | None = None) -> dict[Grid, list[str]]:
-    """Returns the names of the stored runs of each grid's networks. Those of other rules and revisions are left out."""
+    """Returns the names of the stored runs of each grid's networks. Those of other rules are left out."""
     grids = defaultdict[Grid, set[str]](set)
     for run in known:
         if run.steps and run.local_steps and (parts := _COLUMN.fullmatch(run.column)):
@@ -95,7 +94,7 @@ def row_of(known: Results, grid: Grid, name: str, seeds: Sequence[int] = SEEDS) 
         return None
     run, losses = grid.run(name, seeds[0]), [one.loss for one in found if one.loss is not None]
     return Row(
-        *(grid.workload, grid.recipe, grid.f, grid.rounds, grid.local_steps, run.rule, run.revision),
+        *(grid.workload, grid.recipe, grid.f, grid.rounds, grid.local_steps, run.rule),
         score=fmean(one.score for one in found),
         worst_seed=max(found, key=_harm).score,
         loss=fmean(losses) if len(losses) == len(found) else None,

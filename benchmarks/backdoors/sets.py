@@ -25,7 +25,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.outputs.summary import AlarmsJson, SummaryJson
 from p2pnode.testbed.attacks.registry import BACKDOORS, FALSE_ALARMS
 from p2pnode.testbed.attacks.triggers import TARGET
-from p2pnode.testbed.experiments.provenance import rule_and_revision
+from p2pnode.testbed.experiments.provenance import rule_for
 from p2pnode.testbed.testnet.sets.alarms import Alarms
 from p2pnode.testbed.testnet.sets.supervisor import set_of
 
@@ -102,7 +102,7 @@ def backdoors(
     def rows() -> Iterator[Row]:
         for split, attack, number in tracked([*product(alpha or (0.5, 0.1), chosen, seed or SEEDS)]):
             case = f"{attack}, alpha {split:g}, {class_shares}"
-            runs = {figure: Run(case, number, figure, *rule_and_revision("consensus")) for figure in _FIGURES}
+            runs = {figure: Run(case, number, figure, rule_for("consensus")) for figure in _FIGURES}
             if known.get(runs[_FIGURES[-1]]) is None:  # the last figure marks a finished set
                 measured = measure(attack, data_dir.absolute(), split, number, class_shares)
                 for figure in filter(measured.__contains__, _FIGURES):

@@ -10,7 +10,6 @@ from typing import Any, Self, TypeAlias
 import numpy as np
 
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import MASKED_ROUNDS, ROUNDS
@@ -61,12 +60,12 @@ class Rounds:
     rounds: int
     section: NewtonSection
 
-    def __init__(self, schema: DataSchema, sites: Sequence[SiteModel], f: int, revision: int) -> None:
+    def __init__(self, schema: DataSchema, sites: Sequence[SiteModel], f: int) -> None:
         ((inputs, outputs),) = layer_sizes(schema)
         self.schema, self.sites, self.taken = schema, sites, 0
         self.model = _stub(vector=np.zeros(outputs * (inputs + 1), np.float32))
-        self.fit = ModelFit(schema, self.model.vector, robust=f > 0, revision=revision)
-        genesis = _stub(f=f, members=[_stub(name=str(one)) for one in range(len(sites))], revision=revision)
+        self.fit = ModelFit(schema, self.model.vector, robust=f > 0)
+        genesis = _stub(f=f, members=[_stub(name=str(one)) for one in range(len(sites))])
         genesis.training = _genesis().training
         self._run = _stub(fit=self.fit, genesis=genesis, study=None, converged_after=np.zeros(1, "<i8"))
 
@@ -94,11 +93,11 @@ class PlainRounds(Rounds):
     rounds = ROUNDS
     section: PlainNewtonSection
 
-    def __init__(self, schema: DataSchema, sites: Sequence[SiteModel], f: int, revision: int = REVISION) -> None:
-        super().__init__(schema, sites, f, revision)
+    def __init__(self, schema: DataSchema, sites: Sequence[SiteModel], f: int) -> None:
+        super().__init__(schema, sites, f)
         training, names = _genesis().training.model_copy(update={"newton": True}), tuple(map(str, range(len(sites))))
         terms = replace(RoundTerms.of(_genesis()), f=f, training=training, names=names)
-        kind = GuardedNewtonSection if self.fit.guards_terms else PlainNewtonSection
+        kind = GuardedNewtonSection if self.fit.robust else PlainNewtonSection
         self.section, self.absent = kind(self._run, self.model, _TRAINING, terms), set[int]()
 
     def take(self, lie: Lie | None = None) -> None:
@@ -118,8 +117,8 @@ class MaskedRounds(Rounds):
     rounds = MASKED_ROUNDS
     section: MaskedNewtonSection
 
-    def __init__(self, schema: DataSchema, sites: Sequence[SiteModel], f: int, revision: int = REVISION) -> None:
-        super().__init__(schema, sites, f, revision)
+    def __init__(self, schema: DataSchema, sites: Sequence[SiteModel], f: int) -> None:
+        super().__init__(schema, sites, f)
         self._scheme, self._vectors = Scheme(len(sites), f, 1, masked_length(schema)), list[Vector]()
         self._random = np.random.default_rng(0).bytes
         member, take = _stub(scheme=self._scheme), lambda _, vector, *__: self._vectors.append(vector)

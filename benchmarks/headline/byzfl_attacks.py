@@ -27,7 +27,7 @@ from benchmarks.quality.results import MEASURED, Result, Results, Run
 from benchmarks.quality.workloads import Workload
 from benchmarks.support import byzfl_library
 from p2pnode.errors import NonFinite
-from p2pnode.testbed.experiments.provenance import rule_and_revision
+from p2pnode.testbed.experiments.provenance import rule_for
 
 STORED = MEASURED / "byzfl-attacks.jsonl"
 
@@ -91,8 +91,8 @@ def byzfl_attacks(
 
 
 def run_of(rule: str, attack: str, seed: int) -> Run:
-    name, revision = rule_and_revision("consensus") if rule == OURS else (rule, None)
-    return Run(rule, seed, attack, name, revision, GRADIENTS, LOCAL_STEPS)
+    name = rule_for("consensus") if rule == OURS else rule
+    return Run(rule, seed, attack, name, GRADIENTS, LOCAL_STEPS)
 
 
 def rows(known: Results) -> Iterator[Row]:

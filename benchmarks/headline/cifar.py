@@ -20,7 +20,7 @@ from benchmarks.quality.workloads import SITES
 from p2pnode.config.site.home import Home
 from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED, STEADY
 from p2pnode.testbed.experiments.grid import NO_ATTACK
-from p2pnode.testbed.experiments.provenance import rule_and_revision
+from p2pnode.testbed.experiments.provenance import rule_for
 from p2pnode.testbed.simulation.outcome import share_reached
 
 STORED = MEASURED / "cifar.jsonl"
@@ -104,7 +104,7 @@ def runs(known: Results) -> list[Run]:
     """Returns the runs of real nodes. Their attack is the worst of those that `known` has for the small model."""
 
     def run(model: str, column: str) -> Run:
-        return Run(model, SEED, column, *rule_and_revision(RECIPE), ROUNDS * LOCAL_STEPS, LOCAL_STEPS)
+        return Run(model, SEED, column, rule_for(RECIPE), ROUNDS * LOCAL_STEPS, LOCAL_STEPS)
 
     attack = _worst_attacks(known)[0]
     return [run(model, column) for model in (LARGE, COOLED) for column in (NO_ATTACK, attack)]

@@ -24,7 +24,7 @@ from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED, Victim
 from p2pnode.testbed.attacks.registry import WITHHOLD
 from p2pnode.testbed.experiments.engine import attempt
 from p2pnode.testbed.experiments.grid import NO_ATTACK, TrialSettings
-from p2pnode.testbed.experiments.provenance import rule_and_revision
+from p2pnode.testbed.experiments.provenance import rule_for
 from p2pnode.testbed.experiments.testnet_engine import on_testnet
 from p2pnode.testbed.simulation.trial import Trial
 
@@ -85,8 +85,7 @@ class Setting:
         recipe, run = network.removeprefix(REAL), Run(name, seed, attack, steps=self.gradients)
         if recipe not in recipe_templates.RECIPES:
             return run._replace(rule=None if recipe == ALONE else recipe)
-        rule, revision = rule_and_revision(recipe)
-        return run._replace(rule=rule, revision=revision, local_steps=recipe_templates.RECIPES[recipe].local_steps)
+        return run._replace(rule=rule_for(recipe), local_steps=recipe_templates.RECIPES[recipe].local_steps)
 
     def trial(self, network: str, attack: str, seed: int) -> Trial:
         """Returns the settings of a network. ByzFL has those of `resam`, whose workers send momenta too."""

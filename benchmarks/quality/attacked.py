@@ -29,7 +29,7 @@ from p2pnode.testbed.attacks.aiming.spaces import STARTS
 from p2pnode.testbed.attacks.aiming.worst import BUDGET, FAR, SEARCH_SEED, Victim, finalists, harm_of, runs_anywhere
 from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, WITHHOLD, parse, require_rounds
 from p2pnode.testbed.attacks.strategies import strategy_of
-from p2pnode.testbed.experiments.provenance import rule_and_revision
+from p2pnode.testbed.experiments.provenance import rule_for
 
 MASKED = "masked"
 """This table is of `consensus` with secure aggregation."""
@@ -225,11 +225,10 @@ class Grid:
         if network in CENTRAL:
             return run
         masks = self._masks(network)
-        rule, revision = rule_and_revision(*self._recipe_and_rule(network), masks=masks)
+        rule = rule_for(*self._recipe_and_rule(network), masks=masks)
         return run._replace(
             column=f"{self.recipe}, {run.column}" if masks or self.recipe == "trimmed" else run.column,
             rule=rule,
-            revision=revision,
             local_steps=self.local_steps,
         )
 

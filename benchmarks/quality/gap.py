@@ -18,7 +18,7 @@ from benchmarks.quality.network import UNWEIGHTED, together, warm_starts
 from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS
 from p2pnode.cli.options import names, one_of
-from p2pnode.testbed.experiments.provenance import rule_and_revision
+from p2pnode.testbed.experiments.provenance import rule_for
 
 SEEDS = (2, 3, 4)
 
@@ -96,8 +96,8 @@ def quality(
 
 
 def run_of(workload: str, seed: int, column: str) -> Run:
-    rule = () if column in CENTRAL else rule_and_revision("consensus", "mean" if column == "averaging" else None)
-    return Run(workload, seed, column, *rule)
+    rule = None if column in CENTRAL else rule_for("consensus", "mean" if column == "averaging" else None)
+    return Run(workload, seed, column, rule)
 
 
 def measure(run: Run, data: Path) -> Result:

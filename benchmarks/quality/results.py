@@ -21,8 +21,7 @@ class Run(NamedTuple):
     """The settings of a run. A result serves only a run that is equal in every field.
 
     Args:
-        rule, revision: They are those that ran, also if the column stands for a default. A training without a
-            network has none.
+        rule: It is the one that ran, also if the column stands for a default. A training without a network has none.
         steps, local_steps: A site takes so many optimizer steps in the whole run, and in each round.
     """
 
@@ -30,7 +29,6 @@ class Run(NamedTuple):
     seed: int
     column: str
     rule: str | None = None
-    revision: int | None = None
     steps: int | None = None
     local_steps: int | None = None
 
@@ -69,7 +67,7 @@ def incomplete(what: str) -> ConfigError:
     """Returns the error of a table whose measurement lacks a run."""
     return ConfigError(
         f"the results lack a run of {what}",
-        remedy="let the measurement finish, with --data-dir. Runs of another rule or revision do not count",
+        remedy="let the measurement finish, with --data-dir. Runs of another rule do not count",
     )
 
 

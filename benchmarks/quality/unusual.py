@@ -19,7 +19,7 @@ from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.members import USUAL, Habits
 from benchmarks.quality.workloads import SGD, SITES, Workload
 from p2pnode.cli.options import names, one_of
-from p2pnode.testbed.experiments.provenance import rule_and_revision
+from p2pnode.testbed.experiments.provenance import rule_for
 
 
 def _with_classes(work: Workload, own: int, seed: int, *, others_too: bool) -> Workload:
@@ -103,7 +103,7 @@ class Row:
         default: All sites are honest.
         default_longer: The same after four times the steps.
         default_framed: The last site runs the attack in `framed_by`, which is the worst of the `FRAMES`.
-        rule, revision: These are the default.
+        rule: It is the default.
     """
 
     site: str
@@ -112,7 +112,6 @@ class Row:
     default_framed: float
     framed_by: str
     rule: str
-    revision: int
 
 
 @app.command()
@@ -142,4 +141,4 @@ def _row(case: str, data: Path, seeds: Sequence[int], recipe: str) -> Row:
         )
 
     worst = min((accuracy(attack), attack) for attack in FRAMES)
-    return Row(case, accuracy(), accuracy(times=4), *worst, *rule_and_revision(recipe))
+    return Row(case, accuracy(), accuracy(times=4), *worst, rule_for(recipe))

@@ -4,11 +4,6 @@ The defaults are part of what a genesis means. Nodes with other defaults would c
 """
 
 from p2pnode.aggregation.rule import Rule
-from p2pnode.config.round_settings import DESCENT_REVISION as DESCENT_REVISION
-from p2pnode.config.round_settings import MASKED_REVISION as MASKED_REVISION
-from p2pnode.config.round_settings import NEWTON_REVISION as NEWTON_REVISION
-from p2pnode.config.round_settings import REVISION as REVISION
-from p2pnode.config.round_settings import ROTATED_REVISION as ROTATED_REVISION
 from p2pnode.config.round_settings import Consensus as Consensus
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError

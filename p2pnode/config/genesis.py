@@ -445,10 +445,6 @@ class Genesis(NetworkFields):
         return stored.network_hash(self)
 
     @property
-    def revision(self) -> int:
-        return upgrades.REVISION
-
-    @property
     def is_outdated(self) -> bool:
         """Whether the members have agreed on a computation that the engines no longer have."""
         return upgrades.upgraded(self.model_dump()) is not None

@@ -94,7 +94,6 @@ class Recipe:
         patience_s: how long a node that has a quorum's vectors waits for the other members, at most.
         consensus: None for the asynchronous recipes. Else a step is a round on one common model.
         patience_max_s: in long steps or rounds, the patience grows up to this.
-        keeps_unanimous: whether a weight on which all models agree keeps its value under a rule that rotates.
         codec: that of the differences in which the proposals of `trimmed` travel; None if they travel whole.
     """
 
@@ -111,7 +110,6 @@ class Recipe:
     patience_s: float = 0.0
     consensus: Consensus | None = None
     patience_max_s: float = 0.0
-    keeps_unanimous: bool = True
     codec: str | None = None
 
     @property

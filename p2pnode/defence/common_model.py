@@ -11,11 +11,11 @@ from p2pnode.aggregation.gradient_sizes import Codes, Statements
 from p2pnode.aggregation.reproducible import Array, PlainRule
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.round_settings import Consensus
-from p2pnode.defence.choose import apply_rule, judges_work, stages_of
+from p2pnode.defence.choose import apply_rule, judges_work
 from p2pnode.defence.stages.accounts import Accounts
 from p2pnode.defence.stages.growth import GrowthCap
-from p2pnode.defence.stages.members import capped_weights
-from p2pnode.defence.stages.outer_step import Direction
+from p2pnode.defence.stages.members import capped_weights, counted
+from p2pnode.defence.stages.outer_step import Direction, OuterStep
 from p2pnode.defence.stages.work import Judge, verdict
 from p2pnode.defence.updates import Aggregate, Updates
 from p2pnode.protocols.header import PeerId
@@ -77,10 +77,8 @@ class CommonModel:
     ) -> None:
         self._settings, self._rule = settings, rule
         self._f, self._steps, self._average_samples = f, steps, average_samples
-        self._stages = stages_of(settings.revision)
-        self._outer = self._stages.outer_step(settings, len(vector), steps, memory)
+        self._outer = OuterStep(settings, len(vector), steps, memory)
         self.format = UpdateFormat(self._settings.codec, len(vector))
-        self.revision = settings.revision
         self.vector = vector
         self.momentum = self._outer.momentum
         self.accounts, self.cap = accounts, cap
@@ -169,7 +167,7 @@ class CommonModel:
         `p2pnode.defence.stages.members.counted` explains the thresholds.
         """
         active = {member: claim.steps > 0 for member, claim in claims.items()}
-        return self._stages.counted(active, self._f)
+        return counted(active, self._f)
 
     def prior(self, claims: Sequence[Claim]) -> Array:
         """Returns the weight that each of these members' updates would have in a plain mean. The weights add up to 1.

@@ -23,7 +23,6 @@ class State:
     """What one node remembers. Only the `finder` outlasts a step.
 
     Args:
-        keeps_unanimous: whether a weight on which all models agree keeps its value.
         candidates: the node looks for constraints in these segments of the next models that it gathers.
         constraints: those that it has found in this step.
         unanimous: the present step, with the weights on which its first gathered models agree.
@@ -31,7 +30,6 @@ class State:
     """
 
     finder: ConstraintFinder
-    keeps_unanimous: bool
     candidates: list[slice] = field(default_factory=list)
     constraints: list[Constraint] = field(default_factory=list)
     unanimous: dict[int, Unanimous] = field(default_factory=dict)
@@ -63,7 +61,7 @@ def sub_round(
     """
     if state.candidates:
         state.constraints, state.candidates = state.finder.among(step, models, exchanged, state.candidates), []
-    if state.keeps_unanimous and step not in state.unanimous:
+    if step not in state.unanimous:
         state.unanimous = {step: Unanimous(models)}
     return rotated_trimmed_mean(models)
 

@@ -159,7 +159,7 @@ class CommonStatistics:
         return self._payload
 
     def combine(self, payloads: Sequence[bytes], f: int) -> bytes:
-        return statistics.combine(payloads, f, self._genesis.revision)
+        return statistics.combine(payloads, f)
 
     def apply(self, result: bytes) -> None:
         if result == self._applied:

@@ -4,7 +4,7 @@ Each site reports the mean and the standard deviation of each column. The common
 means. The common scale is the trimmed root mean square of the sites' distances from that centre, so it includes the
 differences between sites. Sites count alike: no member has to believe another one's number of samples.
 
-Trimming keeps both within the honest range. That is not enough in two cases, which revision 2 covers:
+Trimming keeps both within the honest range. That is not enough in two cases:
 
 - The column is constant at some sites. The range then reaches down to zero, and a liar could choose a tiny scale.
 - Sites without values abstain, and at most 2f reports are left.
@@ -26,7 +26,6 @@ from numpy.typing import NDArray
 
 from p2pnode.aggregation import trimming
 from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema
-from p2pnode.config.round_settings import REVISION, features_of
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
 from p2pnode.sitedata.wording import listed
@@ -108,10 +107,10 @@ def report(columns: Sequence[Numbers]) -> bytes:
     return np.array(found, REPORT).tobytes()
 
 
-def combine(payloads: Sequence[bytes], f: int, revision: int = REVISION) -> bytes:
+def combine(payloads: Sequence[bytes], f: int) -> bytes:
     """The common statistics. The payloads are equally long, and up to f of them may hold any bytes."""
     columns = zip(*(np.frombuffer(payload, REPORT).tolist() for payload in payloads), strict=True)
-    return np.array([_combined(reports, f, revision) for reports in columns], AGREED).tobytes()
+    return np.array([_combined(reports, f) for reports in columns], AGREED).tobytes()
 
 
 def is_plausible(mean: float, deviation: float) -> bool:
@@ -119,19 +118,19 @@ def is_plausible(mean: float, deviation: float) -> bool:
     return abs(mean) <= MAGNITUDE_MAX and 0 <= deviation <= MAGNITUDE_MAX
 
 
-def _combined(reports: Sequence[tuple[float, float]], f: int, revision: int) -> tuple[float, ...]:
+def _combined(reports: Sequence[tuple[float, float]], f: int) -> tuple[float, ...]:
     valid = [(mean, spread) for mean, spread in reports if is_plausible(mean, spread)]
     if not valid:
         return 0.0, 1.0, 0.0, 0.0, 0
     means, spreads = zip(*valid, strict=True)
-    few = features_of(revision).guards_scales and len(valid) < honest_majority_quorum(f)
+    few = len(valid) < honest_majority_quorum(f)
     centre = _cautious(0.0, means, f) if few else _trimmed_mean(means, f)
     squares = [spread * spread + (mean - centre) * (mean - centre) for mean, spread in valid]
     scale, usual = math.sqrt(_trimmed_mean(squares, f)), _trimmed_mean(spreads, len(valid))
     varying = [math.sqrt(square) for square, same in zip(squares, _at_the_constant(valid), strict=True) if not same]
     if few:
         scale = _cautious(1.0, varying, f)
-    elif features_of(revision).guards_scales and one_honest_quorum(f) <= len(varying) < honest_majority_quorum(f):
+    elif one_honest_quorum(f) <= len(varying) < honest_majority_quorum(f):
         least = _cautious(1.0, varying, f)
         scale, usual = max(scale, least), 0.0 if least > _WIDER * scale else usual
     if scale <= max(_ROUNDING * abs(centre), 1 / MAGNITUDE_MAX):  # a constant

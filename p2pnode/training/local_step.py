@@ -82,7 +82,7 @@ class LocalStep:
         self._defence: trimmed.State | None = None
         if adds_noise:
             finder = ConstraintFinder(self.basis, _array(trainer.vector), f)
-            self._defence = trimmed.State(finder, recipe.keeps_unanimous)
+            self._defence = trimmed.State(finder)
 
     @cached_property
     def basis(self) -> Basis:
@@ -156,8 +156,7 @@ class LocalStep:
             return median
         rows, exchanged = _filled(rows, self._f, own), self._exchanged(step)
         state.begin_step(exchanged, None)
-        if state.keeps_unanimous:
-            median = Unanimous(rows).restored(median)
+        median = Unanimous(rows).restored(median)
         if self._recipe.exchanges[exchange].what != "model":
             return median
         return projected(median, state.finder.among(step, rows, exchanged, state.candidates))

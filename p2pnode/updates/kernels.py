@@ -157,15 +157,12 @@ class Nesterov:
         beta: the factor on the new momentum in the step.
         rate: the learning rate.
         zeroed: a weight for which |θ + g| is at most this share of |θ| becomes exactly zero, and loses its momentum.
-            None turns this off.
         keeps_unchanged: whether a weight with g = 0 stays as it is, and loses its momentum.
     """
 
-    def __init__(
-        self, inherited: float, beta: float, rate: float, zeroed: float | None, *, keeps_unchanged: bool
-    ) -> None:
-        self._factors = np.array([inherited, beta, rate, zeroed or 0], np.float32)
-        self._kernel = _nesterov(zeroed is not None, keeps_unchanged)
+    def __init__(self, inherited: float, beta: float, rate: float, zeroed: float, *, keeps_unchanged: bool) -> None:
+        self._factors = np.array([inherited, beta, rate, zeroed], np.float32)
+        self._kernel = _nesterov(keeps_unchanged)
 
     def __call__(self, weights: Vector, momentum: Vector, direction: Vector) -> None:
         """Takes one step of Nesterov momentum along `direction`, and changes `weights` and `momentum` in place.
@@ -244,13 +241,8 @@ def _add_products() -> llvm.Kernel:
 
 
 @llvm.cached
-def _nesterov(zeroes: bool, keeps_unchanged: bool) -> llvm.Kernel:
-    """Returns the compiled kernel that applies a step of Nesterov momentum to weights and their momentum; see
-    `Nesterov`.
-
-    With `zeroes`, a weight that the direction nearly cancels becomes zero. With `keeps_unchanged`, a weight whose
-    direction is zero stays as it is.
-    """
+def _nesterov(keeps_unchanged: bool) -> llvm.Kernel:
+    """Returns the compiled kernel of `Nesterov`."""
 
     def write(builder: Value, _: Value, length: Value, *arrays: Value) -> None:
         *vectors, factors = arrays
@@ -267,10 +259,9 @@ def _nesterov(zeroes: bool, keeps_unchanged: bool) -> llvm.Kernel:
             if keeps_unchanged:
                 still = builder.fcmp_ordered("==", g, zero)
                 moved, m = builder.select(still, w, moved), builder.select(still, zero, m)
-            if zeroes:
-                left, before = builder.call(magnitude, [builder.fadd(w, g)]), builder.call(magnitude, [w])
-                gone = builder.fcmp_ordered("<=", left, builder.fmul(share, before))
-                moved, m = builder.select(gone, zero, moved), builder.select(gone, zero, m)
+            left, before = builder.call(magnitude, [builder.fadd(w, g)]), builder.call(magnitude, [w])
+            gone = builder.fcmp_ordered("<=", left, builder.fmul(share, before))
+            moved, m = builder.select(gone, zero, moved), builder.select(gone, zero, m)
             builder.store(moved, addresses[0], align=1)
             builder.store(m, addresses[1], align=1)
 

@@ -18,7 +18,7 @@ from benchmarks.quality.attacked import MASKED, Grid
 from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.results import MEASURED, Results
 from p2pnode.aggregation.registry import ROTATED
-from p2pnode.testbed.experiments.provenance import rule_and_revision
+from p2pnode.testbed.experiments.provenance import rule_for
 from p2pnode.testbed.experiments.results import records_in
 
 pytestmark = pytest.mark.long
@@ -78,7 +78,7 @@ def test_headline(recipe):
 
 def test_unusual_site():
     rows = {row["site"]: row for row in map(json.loads, (MEASURED / "unusual-sites.jsonl").read_text().splitlines())}
-    assert {(row["rule"], row["revision"]) for row in rows.values()} == {rule_and_revision("consensus")}
+    assert {row["rule"] for row in rows.values()} == {rule_for("consensus")}
     works = {seed: unusual._with_own_test(unusual._own_feature(Path(), seed)) for seed in (5, 6, 7)}
     score = fmean(attacked_score(work, seed, 1, (), weighs=True) for seed, work in works.items())
     assert 100 * score == pytest.approx(rows["own-feature"]["default"], abs=0.5)
@@ -86,5 +86,5 @@ def test_unusual_site():
 
 def test_trials_of_monna_have_the_rules_of_today():
     file = MEASURED / "monna-mnist" / "results.jsonl"
-    stored = {(one.trial["recipe"], one.rule, one.revision) for one in records_in(file.read_bytes(), file)}
-    assert stored == {(recipe, *rule_and_revision(recipe)) for recipe in ("monna", "dsgd")}
+    stored = {(one.trial["recipe"], one.rule) for one in records_in(file.read_bytes(), file)}
+    assert stored == {(recipe, rule_for(recipe)) for recipe in ("monna", "dsgd")}

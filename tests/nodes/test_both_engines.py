@@ -6,8 +6,6 @@ from pathlib import Path
 import pytest
 
 import p2pnode
-from p2pnode.config.consensus import ROTATED_REVISION
-from p2pnode.config.genesis import RecipeSettings
 from p2pnode.config.settings.needs import ROUNDS_CODE
 from p2pnode.config.settings.table import OPTIONS, SETTINGS
 from p2pnode.config.site.node_config import NodeConfig
@@ -36,10 +34,6 @@ def test_each_setting_without_a_flag_is_read_by_code_that_steps_run():
     """`scripts/soak pairs --recipes trimmed` tries those that have a flag."""
     of_all = settings_read_in("protocols/steps", "node/steps", "node/runtime", "training", "loop")
     assert SETTINGS.keys() - OPTIONS.keys() - of_all - settings_read_in("node/rounds/certified") <= {"version"}
-
-
-def test_closing_round_of_a_new_network_has_the_latest_revision_of_its_rule():
-    assert RecipeSettings(name="trimmed").for_new_network(certify=True).revision == ROTATED_REVISION
 
 
 @pytest.mark.parametrize("recipe", ["consensus", "trimmed"])

@@ -1,4 +1,4 @@
-"""Each released rule and revision computes the bits that a release computed, in every round of an attacked run.
+"""Each rule computes the bits that a release computed, in every round of an attacked run.
 
 Members of one network may run different releases, and a home resumes under a later one. So never change a digest in
 `defence_bits.json`: other arithmetic needs another rule or revision. To add a run, let the release compute its digests:
@@ -18,7 +18,7 @@ from tests.releases.defended_runs import consensus, masks, shared_noise, trimmed
 
 HUBER_MEANS = "judged-huber-mean", "huber-mean"
 RULES = *HUBER_MEANS, "geometric-median", "mean", "trimmed-mean", "median"
-JUDGED, ROTATED = {"rule": "judged-huber-mean", "revision": 5}, {"rule": "rotated-trimmed-mean", "revision": 7}
+JUDGED, ROTATED = {"rule": "judged-huber-mean"}, {"rule": "rotated-trimmed-mean"}
 STEADY = JUDGED | {"length": 4200, "steps": 40}
 COPIED = JUDGED | {"n": 7, "f": 2, "attack": "copy"}
 """Two copies of an honest update shrink the radius to its floor."""
@@ -29,27 +29,20 @@ QUICK = [
     (consensus, STEADY | {"n": 7, "f": 2, "attack": "push"}),
     (consensus, STEADY | {"n": 4, "attack": "undo"}),
     (consensus, STEADY | {"attack": "cancel"}),
-    *((masks, {"revision": revision}) for revision in (5, 7)),
+    (masks, {}),
     (trimmed, ROTATED | {"codec": "int4"}),
 ]
 
 LONG = [
-    # A genesis that states nothing has the first rule and revision.
-    *((run, {}) for run in (consensus, masks, trimmed)),
     *(
-        (consensus, {"rule": rule, "revision": 5, "n": 7 if f == 2 else 5, "f": f})
+        (consensus, {"rule": rule, "n": 7 if f == 2 else 5, "f": f})
         for rule in RULES
         for f in (0, 1, 2)
         if not (f and rule == "mean") and (rule, f) != ("judged-huber-mean", 2)
     ),
-    *((consensus, {"rule": rule, "revision": 5, "n": 10, "f": 2}) for rule in HUBER_MEANS),
+    *((consensus, {"rule": rule, "n": 10, "f": 2}) for rule in HUBER_MEANS),
     *(
-        (consensus, {"rule": rule, "revision": revision})
-        for rule in ("huber-mean", "trimmed-mean")
-        for revision in (1, 2, 3, 4, 6, 7)
-    ),
-    *(
-        (consensus, {"rule": f"{before}+{rule}", "revision": 5})
+        (consensus, {"rule": f"{before}+{rule}"})
         for rule in (*HUBER_MEANS, "trimmed-mean")
         for before in ("arc", "nnm", "clip=0.8", "clip+arc+nnm")
         if not ("nnm" in before and "judged" in rule)
@@ -68,16 +61,16 @@ LONG = [
     (consensus, JUDGED | {"training": {"average_samples": None, "momentum": 0.0}}),
     *((consensus, COPIED | {"rule": rule}) for rule in HUBER_MEANS),
     (consensus, COPIED | {"training": {"newton": True}}),
-    *((masks, {"revision": revision, "sizes": False}) for revision in (2, 3, 4, 5, 6, 7)),
-    *((masks, {"revision": 7, "length": length, "attack": "spike", "steps": 6}) for length in (4095, 4096, 33000)),
-    (masks, {"revision": 7, "n": 9, "attack": "spike", "steps": 6}),
-    (masks, {"revision": 7, "n": 3, "f": 0}),
-    (masks, {"revision": 7, "n": 9, "f": 2, "collusion": 1}),
-    (masks, {"revision": 7, "average_samples": None, "outer_momentum": 0.0}),
-    *((shared_noise, {"revision": revision}) for revision in (5, 7)),
-    *((trimmed, ROTATED | {"revision": revision}) for revision in (None, 5, 6, 7)),
+    (masks, {"sizes": False}),
+    *((masks, {"length": length, "attack": "spike", "steps": 6}) for length in (4095, 4096, 33000)),
+    (masks, {"n": 9, "attack": "spike", "steps": 6}),
+    (masks, {"n": 3, "f": 0}),
+    (masks, {"n": 9, "f": 2, "collusion": 1}),
+    (masks, {"average_samples": None, "outer_momentum": 0.0}),
+    (shared_noise, {}),
+    (trimmed, ROTATED),
     *(
-        (trimmed, {"rule": rule, "revision": 7} | options)
+        (trimmed, {"rule": rule} | options)
         for rule in ("trimmed-mean", "rotated-trimmed-mean")
         for options in ({"n": 3, "f": 0}, {"n": 9, "f": 2}, {"codec": "int8"}, {"wire": "bfloat16"}, {"slices": 3})
     ),
@@ -93,7 +86,7 @@ def name_of(run, options):
 def digests(run, options):
     """Returns one digest for each part of the state, over all rounds. A float64 holds each float32 exactly."""
     hashes = defaultdict(sha256)
-    for state in run(**options):
+    for state in run(revision=9, **options):
         for part, values in state.items():
             numbers = np.ascontiguousarray(values, "<f8")
             assert np.isfinite(numbers).all()

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from p2pnode.config.class_shares import AGREED
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import CELL_PATIENTS_MIN, ROWS_PER_TERM
-from p2pnode.config.round_settings import features_of
 from p2pnode.config.scoring import EARLY_ROUNDS
 from p2pnode.config.settings import is_loopback
 from p2pnode.config.settings.declaration import Choices
@@ -181,7 +180,7 @@ def _of_matrices(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[
         "does not. `cell_patients_min` in node.toml sets this limit, and `refuse_matrices = true` refuses such "
         "networks.",
     )
-    if genesis.f and features_of(genesis.revision).guards_newton:
+    if genesis.f:
         yield "own effects", "Each effect that this site's training rows show clearly by themselves, with its size."
     if genesis.has_estimates:
         yield (

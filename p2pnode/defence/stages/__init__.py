@@ -1,1 +1,1 @@
-"""The stages of the defaults. None of them reads the name of a rule, or a revision."""
+"""The stages of the defaults. None of them reads the name of a rule."""

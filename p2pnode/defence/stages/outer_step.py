@@ -177,7 +177,7 @@ class OuterStep:
         """Returns the round's step with momentum, or None if the round is a jump."""
         products = direction.products or self._measure(direction)
         length = math.sqrt(products.mm)
-        if self._jumps(direction, products, length, usual_length):
+        if self._jumps(products, length, usual_length):
             return None
         inherited, beta, rate = self._factors(step, length, usual_length)
         longest = usual_length * max(1.0, self._settings.outer_lr / USUAL_RATE)
@@ -209,7 +209,7 @@ class OuterStep:
 
         self._each_span(direction, add, vector)
 
-    def _jumps(self, direction: Direction, products: Products | None, length: float, usual_length: float) -> bool:
+    def _jumps(self, products: Products, length: float, usual_length: float) -> bool:
         """Returns whether the round's aggregate is a jump: a change that the sites agree on, and that is much longer
         than the momentum.
 
@@ -217,10 +217,7 @@ class OuterStep:
         the momentum. Updates that cancel each other make no jump, so a member cannot empty the momentum by pulling
         against the others.
         """
-        # This test needs no inner products, so it may save a pass over the aggregate.
-        if not 0 < JUMP * length < usual_length:
-            return False
-        return math.sqrt((products or self._measure(direction)).gg) > max(JUMP * length, usual_length / 2)
+        return 0 < JUMP * length < usual_length and math.sqrt(products.gg) > max(JUMP * length, usual_length / 2)
 
     def _measure(self, direction: Direction) -> Products:
         """Returns the inner products of the round's aggregate and the momentum, computed in one pass over both."""

@@ -204,7 +204,7 @@ class NodeRuntime:
         """Links to a peer that the core does not know yet. What it sends of vectors until then is for an earlier link:
         the new one repeats it, without what arrived meanwhile."""
         self._offered = -1
-        """The engine's revision when the vectors that wait on the wire were last offered to it."""
+        """The engine's `change_count` when the vectors that wait on the wire were last offered to it."""
         self._wake = asyncio.Event()
         self._stop = parts.stopped
         self._batch = asyncio.Lock()

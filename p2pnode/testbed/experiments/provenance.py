@@ -12,12 +12,12 @@ from pathlib import Path
 from blake3 import blake3
 
 from p2pnode.aggregation import plugins as rules
-from p2pnode.config.genesis import RecipeSettings
 from p2pnode.config.recipe_templates import RECIPES, default_rule
 from p2pnode.config.secure_aggregation import MASKED_RULE
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover
 from p2pnode.extensions.user_code import is_code_reference, package_root
+from p2pnode.legacy.upgrades import REVISION
 from p2pnode.system.user_files import with_line_feeds
 from p2pnode.testbed.attacks import registry as attacks
 from p2pnode.testbed.simulation.trial import Trial
@@ -25,21 +25,16 @@ from p2pnode.training.tasks import registry as tasks
 from p2pnode.version import __version__
 
 
-@cache
-def rule_and_revision(
-    recipe: str, rule: str | None = None, *, masks: bool = False, noise: bool = False
-) -> tuple[str, int]:
-    """Returns what a new network with these choices computes. A stored result is valid only for that."""
-    chosen = RecipeSettings.model_construct(name=recipe, rule=rule, secure_aggregation=masks, shared_noise=noise)
-    return rule or (MASKED_RULE if masks else RECIPES[recipe].rule), chosen.for_new_network().revision or 1
+def rule_for(recipe: str, rule: str | None = None, *, masks: bool = False) -> str:
+    """Returns the rule of a new network with these choices. A stored result is valid only for that."""
+    return rule or (MASKED_RULE if masks else RECIPES[recipe].rule)
 
 
-def rule_and_revision_of(trial: Trial) -> tuple[str, int]:
-    masks, noise = (bool(trial.options.get(name)) for name in ("secure_aggregation", "shared_noise"))
-    rule = trial.rule
-    if rule is None and not (masks or noise):
-        rule = default_rule(trial.recipe, *map(trial.options.get, ("slices", "circle", "gather", "redundancy")))
-    return rule_and_revision(trial.recipe, rule, masks=masks or noise, noise=noise)
+def rule_of(trial: Trial) -> str:
+    if trial.options.get("secure_aggregation") or trial.options.get("shared_noise"):
+        return trial.rule or MASKED_RULE
+    options = map(trial.options.get, ("slices", "circle", "gather", "redundancy"))
+    return rule_for(trial.recipe, trial.rule or default_rule(trial.recipe, *options))
 
 
 def provenance(trial: Trial) -> dict[str, str]:
@@ -49,7 +44,7 @@ def provenance(trial: Trial) -> dict[str, str]:
         ConfigError: if a file cannot be read.
     """
     found = {"p2pnode": __version__} | {name: _code(place) for name, place in foreign_code(trial).items()}
-    found["rule"] = " ".join(map(str, rule_and_revision_of(trial)))
+    found["rule"] = f"{rule_of(trial)} {REVISION}"
     if trial.data_dir is not None:
         found["data"] = _data(trial.data_dir)
     return found

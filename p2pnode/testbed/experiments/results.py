@@ -19,11 +19,12 @@ from pydantic_core import from_json
 from p2pnode.config.settings import Settings
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import TRIALS
+from p2pnode.legacy.upgrades import REVISION
 from p2pnode.system.files import flush
 from p2pnode.system.json_text import finite
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.grid import canonical, key_of
-from p2pnode.testbed.experiments.provenance import rule_and_revision_of
+from p2pnode.testbed.experiments.provenance import rule_of
 from p2pnode.testbed.simulation.outcome import Outcome
 from p2pnode.testbed.simulation.trial import Trial
 
@@ -76,8 +77,8 @@ class Record(Settings):
                 result = Result.model_validate(finite(asdict(outcome)), strict=False)
             except ValidationError as mistake:
                 error = f"invalid outcome: {mistake}"
-        rule, revision = rule_and_revision_of(trial)
-        return cls(key=key_of(trial), trial=canonical(trial), rule=rule, revision=revision, outcome=result, error=error)
+        key, rule = key_of(trial), rule_of(trial)
+        return cls(key=key, trial=canonical(trial), rule=rule, revision=REVISION, outcome=result, error=error)
 
 
 def _has_score(outcome: Outcome) -> bool:

@@ -178,7 +178,7 @@ class Process:
         inbox: events that it will handle together.
         unread: messages from peers that it has paused.
         incoming: vectors in transit to it, by sender.
-        offered: revision of its vector store when waiting vectors were last offered to it.
+        offered: `change_count` of its vector store when waiting vectors were last offered to it.
         busy_until: virtual time at which its queued jobs are done.
         saved_state: the learner's state for the next checkpoint.
         crash_after: number of actions of the next batch before it crashes; None for no crash.

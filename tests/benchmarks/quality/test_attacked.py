@@ -59,13 +59,12 @@ def test_worst_listed_attack_is_reported_and_recipes_share_no_results(trimmed_ro
     [
         {},
         {"rule": "trimmed-mean"},
-        {"revision": 1},
         {"steps": 30},
         {"local_steps": 1},
-        {"rule": None, "revision": None},
+        {"rule": None},
     ],
 )
-def test_result_serves_only_its_own_rule_revision_and_length(trimmed_row, tmp_path, other):
+def test_result_serves_only_its_own_rule_and_length(trimmed_row, tmp_path, other):
     known = Results(file := tmp_path / "results.jsonl")
     known.add(GRID.run("default fang", 2)._replace(**other), Result(7))
     for score, name in enumerate(["alone", "pooled"]):
@@ -81,7 +80,7 @@ def test_rule_rounds_and_local_steps_reach_the_training_and_the_file(trimmed_row
     model = attacked_model(
         work, 2, 1, ["sink"], weighs=False, own={}, recipe="trimmed", rule="trimmed-mean", local_steps=1
     )
-    stored = Results(tmp_path / "runs").get(Run(WORKLOAD, 2, "trimmed, 1 of 5: default sink", "trimmed-mean", 1, 3, 1))
+    stored = Results(tmp_path / "runs").get(Run(WORKLOAD, 2, "trimmed, 1 of 5: default sink", "trimmed-mean", 3, 1))
     assert stored == Result(work.score(model), loss=work.test_loss(model))
 
 

@@ -24,13 +24,13 @@ def test_file_that_cannot_be_written_is_refused_before_any_run(tmp_path):
 def test_file_of_an_earlier_release_opens_and_names_no_rule(tmp_path):
     line = '{"workload": "mlp", "seed": 2, "column": "default", "score": 0.5, "digest": null, "seconds": 0.0}'
     (file := tmp_path / "results.jsonl").write_text(line)
-    assert Results(file).get(Run("mlp", 2, "default", rule=None, revision=None)).score == 0.5
+    assert Results(file).get(Run("mlp", 2, "default", rule=None)).score == 0.5
 
 
 def test_resaved_file_keeps_a_diverged_run_but_no_score_that_is_no_number(tmp_path):
-    line = '{"workload": "mlp", "seed": 2, "column": "default", "revision": 5.0, "score": null}\r\n\r\n'
+    line = '{"workload": "mlp", "seed": 2, "column": "default", "steps": 5.0, "score": null}\r\n\r\n'
     (file := tmp_path / "results.jsonl").write_text(line)
-    assert math.isnan(Results(file).get(Run("mlp", 2, "default", revision=5)).score)
+    assert math.isnan(Results(file).get(Run("mlp", 2, "default", steps=5)).score)
     file.write_text(line.replace("null", '"0,66"'))
     with pytest.raises(ConfigError, match="line 1 is no result"):
         Results(file)

@@ -106,20 +106,10 @@ def test_new_genesis_names_its_rule(tmp_path):
     assert values["recipe"]["rule"] == "judged-huber-mean"
 
 
-def test_only_a_new_genesis_with_rounds_states_the_revision(tmp_path):
-    new = found_network(tmp_path / "new", 1, recipe={"name": "consensus"})[0]
-    values = json.loads(new.text)
-    assert values["recipe"].pop("revision") == new.revision == new.resolved_recipe.consensus.revision == 5
-    old = Genesis.checked(values, "genesis")
-    assert (old.revision, old.resolved_recipe.consensus.revision, json.loads(old.text)) == (1, 1, values)
-    assert old.network != new.network
-    plain = found_network(tmp_path / "plain", 1, recipe={"rule": "trimmed-mean"})[0]
-    assert "revision" not in plain.text
-    assert plain.recipe.for_new_network(certify=True).revision == 5
-    assert plain.recipe.for_new_network(certify=True, newton=True).revision == 6
-    for name in ("keep_best", "rollback"):
-        scoring = {"score_every": 1, name: True}
-        assert found_network(tmp_path / name, 1, recipe={"name": "consensus"}, scoring=scoring)[0].revision == 9
+@pytest.mark.parametrize("name", ["consensus", "trimmed"])
+def test_new_genesis_states_the_revision_and_a_later_one_is_refused(tmp_path, name):
+    values = json.loads(found_network(tmp_path, 1, recipe={"name": name})[0].text)
+    assert values["recipe"]["revision"] == 9
     values["recipe"]["revision"] = 10
     with raises("settings.invalid", match="upgrade p2pnode"):
         Genesis.checked(values, "genesis")

@@ -1,4 +1,4 @@
-"""The default of `consensus` (`judged-huber-mean`, revision 5), in float64 and with the specification's letters."""
+"""The default of `consensus` (`judged-huber-mean`), in float64 and with the specification's letters."""
 
 import math
 

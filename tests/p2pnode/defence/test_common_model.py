@@ -3,7 +3,6 @@ import re
 import subprocess
 import sys
 import tracemalloc
-from dataclasses import replace
 from pathlib import Path
 
 import blake3
@@ -28,10 +27,9 @@ DIGEST = "42b6f963816d05b5 35e1e87759f7c3fb ccaf900d986defe5 bda73885c6f3d5b7"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
 
 
-def common(length, momentum=0.9, steps=100, average_samples=None, revision=2, **options):
+def common(length, momentum=0.9, steps=100, average_samples=None, **options):
     training = Training(steps=steps, local_batch=1, momentum=momentum, lr=1.0, average_samples=average_samples)
     recipe = build_recipe("consensus", Committee(5, 1), **options)
-    recipe = replace(recipe, consensus=replace(recipe.consensus, revision=revision))
     return first_model(np.zeros(length, np.float32), recipe, training, 1)
 
 
@@ -53,7 +51,7 @@ def digest_of_rounds():
         {"codec": "int8", "rule": "arc+nnm+trimmed-mean"},
         {"codec": "float32", "rule": "arc+geometric-median", "outer_momentum": 0.0},
     ):
-        model = common(length, steps=4, revision=5, **options)
+        model = common(length, steps=4, **options)
         for step in range(4):
             bits = np.frombuffer(digest.digest(20 * length), np.uint32).reshape(5, -1) & 0x81FF_FFFF | 0x3E00_0000
             updates = {i: model.format.encode(row, Claim(1, i)) for i, row in enumerate(bits.view(np.float32))}
@@ -151,24 +149,24 @@ def test_updates_that_nearly_cancel_get_nesterovs_full_momentum():
     model, momentum, expected = common(3, codec="float32", rule="mean"), 0, 0
     for step in range(100):
         advance(model, step, [100, -100, 100, -100, 5])
-        momentum = 0.95 * momentum + 1
-        expected += 0.7 * np.interp(step, [50, 100], [1, 0.3]) * (1 + 0.95 * momentum)
+        momentum = 0.95 * momentum + 1 if step else 0
+        expected += 1 if step in (0, 99) else 0.7 * np.interp(step, [50, 100], [1, 0.3]) * (1 + 0.95 * momentum)
     assert model.vector == pytest.approx(expected, rel=1e-5)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("momentum", "most"), [(0.9, 1.9), (0.99, 1.45)])
-def test_updates_that_agree_are_less_than_doubled_whatever_one_member_sends(momentum, most):
+@pytest.mark.parametrize("momentum", [0.9, 0.99])
+def test_updates_that_agree_are_not_lengthened_whatever_one_member_sends(momentum):
     model = common(3, momentum, codec="float32")
     for step in range(50):
         advance(model, step, [1, 1, 1, 1, 1e30])
-    assert 50 < model.vector[0] < 50 * most
+    assert model.vector[0] == pytest.approx(50)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("attack", [0, 1, -10, 10, 1e30, -1e30])
 def test_one_member_can_neither_stop_the_momentum_nor_lengthen_a_step(attack):
-    model = common(3, revision=5, codec="float32")
+    model = common(3, codec="float32")
     for step in range(40):
         before = model.vector.copy()
         rows = np.float32([[1, 10, 0], [1, -10, 0], [1, 0, 10], [1, 0, -10], [0, attack, 0]])
@@ -177,18 +175,16 @@ def test_one_member_can_neither_stop_the_momentum_nor_lengthen_a_step(attack):
     assert model.vector[0] - before[0] > 2
 
 
-@pytest.mark.parametrize("revision", [2, 5])
-def test_largest_updates_leave_even_the_undefended_model_finite(revision):
-    model = common(3, revision=revision, rule="mean", outer_lr=10.0, outer_momentum=0.99)
+def test_largest_updates_leave_even_the_undefended_model_finite():
+    model = common(3, rule="mean", outer_lr=10.0, outer_momentum=0.99)
     for step in range(50):
         advance(model, step, [3e38] * 5)
     assert 1e12 < model.vector[0] < 3e38 / 1e9
 
 
-@pytest.mark.parametrize(("revision", "too_few"), [(1, [0, 0, 0, 1, 1]), (2, [0, 0, 0, 0, 1])])
-def test_abstentions_do_not_count_and_leave_no_minority_in_charge(revision, too_few):
-    model = common(3, revision=revision)
-    assert advance(model, 0, [1, 1, 1, 9, 9], map(Claim, too_few)) == {}
+def test_abstentions_do_not_count_and_leave_no_minority_in_charge():
+    model = common(3)
+    assert advance(model, 0, [1, 1, 1, 9, 9], map(Claim, [0, 0, 0, 0, 1])) == {}
     assert not model.vector.any()
     assert list(advance(model, 0, [1, 1, 1, 9, 9], map(Claim, [1, 1, 0, 0, 1]))) == [0, 1, 4]
     assert 1 < model.vector[0] < 2
@@ -266,11 +262,11 @@ def test_one_abstention_cannot_cancel_a_round_for_which_an_honest_member_was_lat
     assert model.vector == pytest.approx(1)
 
 
-@pytest.mark.parametrize(("revision", "idle", "moved"), [(2, 1, 1), (2, 2, 1), (2, 3, 1), (1, 1, 1), (1, 2, 0)])
-def test_member_that_claims_no_steps_has_no_veto_after_a_loop_has_ended(revision, idle, moved):
-    model = common(3, codec="float32", outer_momentum=0.0, revision=revision)
+@pytest.mark.parametrize("idle", [1, 2, 3])
+def test_member_that_claims_no_steps_has_no_veto_after_a_loop_has_ended(idle):
+    model = common(3, codec="float32", outer_momentum=0.0)
     advance(model, 0, [1, 1] + [0] * idle, map(Claim, [1, 1] + [0] * idle))
-    assert model.vector == pytest.approx(moved)
+    assert model.vector == pytest.approx(1)
 
 
 def test_liar_beside_one_training_site_stays_a_minority():
@@ -303,7 +299,7 @@ LARGE_ROUNDS = {
 
 def digest_of_large_rounds(options):
     """Round 2 is a jump."""
-    model, digest = common(LARGE, steps=5, **{"revision": 5} | options), blake3.blake3()
+    model, digest = common(LARGE, steps=5, **options), blake3.blake3()
     noise = (np.frombuffer(digest.digest(4 * LARGE + 80), np.uint32) & 0x81FF_FFFF | 0x3E00_0000).view(np.float32)
     residuals = np.zeros((3, LARGE), np.float32)
     for step, size in enumerate((1, 1, 100, 100)):
@@ -336,23 +332,20 @@ def test_other_rules_have_the_same_bits_with_any_number_of_threads(rule, grant):
 
 @pytest.mark.parametrize("rule", ["mean", "arc+nnm+huber-mean"])
 def test_products_from_the_first_pass_move_the_model_as_those_of_the_aggregate_would(rule):
-    fused, measured, unlimited = (common(300, revision=number, codec="float32", rule=rule) for number in (5, 5, 4))
+    fused, measured = (common(300, codec="float32", rule=rule) for _ in range(2))
     fused._outer._measure = None  # It needs no pass of its own.
     random = np.random.default_rng(0)
     for step in range(8):
         rows = random.normal(1, 0.7, (5, 300)) * np.c_[[1, 1, 1, 1, 1 if rule == "mean" else 1e9]]
         updates = {member: fused.format.encode(row, Claim()) for member, row in enumerate(rows)}
         measured.move(step, Chunks(fused.preview(step, updates)), np.median(np.linalg.norm(rows, axis=1)))
-        for model in (fused, unlimited):
-            model.advance(step, updates)
+        fused.advance(step, updates)
     assert fused.vector == pytest.approx(measured.vector, rel=1e-6)
-    assert fused.vector != pytest.approx(unlimited.vector, rel=0.1)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("revision", [4, 5])
-def test_each_pass_releases_what_it_has_used_of_files(revision, released, tmp_path):
-    model = common(length := 16 * SPAN, revision=revision)
+def test_each_pass_releases_what_it_has_used_of_files(released, tmp_path):
+    model = common(length := 16 * SPAN)
     form = model.format
     residual, momentum = (scratch.empty(4 * length, tmp_path).view(np.float32) for _ in range(2))
     model.momentum = model._outer.momentum = momentum
@@ -362,4 +355,4 @@ def test_each_pass_releases_what_it_has_used_of_files(revision, released, tmp_pa
     assert form.is_valid(payload)
     assert released(payload) == [1]
     model.advance(1, dict.fromkeys(range(3), payload))
-    assert released(payload, momentum) == [12, 2 if revision < 5 else 3]
+    assert released(payload, momentum) == [12, 3]

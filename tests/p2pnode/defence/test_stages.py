@@ -10,7 +10,7 @@ LENGTH, PUSHED, UNUSED = 4096, 0, 1
 
 def share_of_a_mild_push(fast_weight):
     """No honest site trains two weights. The attacker pushes one of them, too little to stand out in one round."""
-    model = common(LENGTH, revision=5, codec="float32")
+    model = common(LENGTH, codec="float32")
     model.momentum[fast_weight] = 20
     rows = np.random.default_rng(0).standard_normal((5, LENGTH), np.float32)
     rows[:, [PUSHED, UNUSED]] = 0

@@ -60,9 +60,8 @@ def test_faint_noise_changes_no_scale_and_only_its_site_is_warned():
     assert [len(doubts(["scanner"], one, result, 1)) for one in sent] == [0, 0, 0, 1]
 
 
-def test_first_revision_keeps_its_statistics_and_the_scaler_bounds_the_harm():
-    scaler = Scaler.of_result(combine(payloads((0, 0), (0, 0), (0.5, 0.5), (0, 1e-9)), 1, 1))
-    assert scaler.scale == (math.sqrt(1e-9 * 1e-9 / 2),)
+def test_scaler_bounds_the_harm_of_a_tiny_scale():
+    scaler = Scaler((0.0,), (1e-9,))
     assert scaler(np.array([[1.0], [-1.0]])).tolist() == [[100], [-100]]
 
 

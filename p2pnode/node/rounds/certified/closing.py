@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import GROWN_PATIENCE_S, PATIENCE_S
 from p2pnode.config.genesis import Genesis
-from p2pnode.defence.choose import stages_of
+from p2pnode.defence.stages.members import counted
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.certified.rules import trimmed_mean
 from p2pnode.node.rounds.replica import Payload
@@ -77,7 +77,7 @@ class ClosingReplica:
         f, active = self._genesis.f, {member: bool(update[-1]) for member, update in updates.items()}
         if self.plan.first_step == self.plan.steps:
             active = {member: True for member in active if active[member]}
-        rows = [updates[member] for member in stages_of(self._genesis.revision).counted(active, f)]
+        rows = [updates[member] for member in counted(active, f)]
         self._final.compare_inputs({member: update[self._split :] for member, update in updates.items()})
         if rows:
             self._model[:] = trimmed_mean([row[: self._split].view(np.float32) for row in rows], f)

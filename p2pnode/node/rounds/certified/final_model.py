@@ -84,10 +84,9 @@ class FinalModel:
         return statistics + bytes.fromhex("".join(digests))
 
     def combine(self, payloads: Sequence[bytes], f: int) -> bytes:
-        revision = self._genesis.revision
-        statistics = pooled_statistics([self._statistics(payload) for payload in payloads], f, revision)
+        statistics = pooled_statistics([self._statistics(payload) for payload in payloads], f)
         digests = zip(*map(self._digests, payloads), strict=True)
-        return statistics.tobytes() + b"".join(common_value(values, f, revision) for values in digests)
+        return statistics.tobytes() + b"".join(common_value(values, f) for values in digests)
 
     def compare_inputs(self, payloads: Mapping[PeerId, Payload]) -> None:
         """Warns of each member whose running statistics, with which its payload begins, show other inputs."""
@@ -183,7 +182,7 @@ class FinalModel:
             return digest
         if digest != self._initial[name]:
             return bytes(DIGEST_BYTES).hex()
-        return abstention(DIGEST_BYTES, genesis.revision).hex() if unsure else digest
+        return abstention(DIGEST_BYTES).hex() if unsure else digest
 
     def _content(self, *, whole: bool) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
         steps = self._genesis.training.steps

@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 
 from p2pnode.aggregation import trimming
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.round_settings import REVISION, features_of
 from p2pnode.protocols.committee import all_but_faulty, honest_majority_quorum, one_honest_quorum
 from p2pnode.updates.kernels import chunks, ieee_arithmetic
 
@@ -33,42 +32,38 @@ def trimmed_mean(rows: Sequence[NDArray[Any]], f: int) -> Vector:
     return mean
 
 
-def pooled_statistics(rows: Sequence[Vector], f: int, revision: int = REVISION) -> Vector:
+def pooled_statistics(rows: Sequence[Vector], f: int) -> Vector:
     """Means and then variances of all sites' data together. A variance includes how far the sites' means are apart.
 
     A channel may be dead at some sites. Trimming could then leave a variance near zero, which magnifies the others'
-    activations. So since revision 2, it is raised towards 1 as far as the living sites allow. Sites without finite
-    statistics are left out, and if all are, the result is NaN.
+    activations. So it is raised towards 1 as far as the living sites allow. Sites without finite statistics are left
+    out, and if all are, the result is NaN.
     """
-    sites = [np.split(row, 2) for row in rows]
-    if features_of(revision).guards_scales:
-        sites = [site for site in sites if np.isfinite(site).all()]
-        if not sites:
-            return np.full(len(rows[0]), np.nan, np.float32)
+    sites = [np.split(row, 2) for row in rows if np.isfinite(row).all()]
+    if not sites:
+        return np.full(len(rows[0]), np.nan, np.float32)
     centre = trimmed_mean([mean for mean, _ in sites], f)
     with ieee_arithmetic(), np.errstate(all="ignore"):
         spreads = [variance + np.square(mean.astype(np.float64) - centre) for mean, variance in sites]
         pooled = trimmed_mean(spreads, f)
-        if features_of(revision).guards_scales:
-            alive = np.array([variance > _DEAD for _, variance in sites])
-            least = np.minimum(trimming.cautious(1.0, np.where(alive, spreads, np.nan), f), 1)
-            doubtful = alive.any(axis=0) & ~alive.all(axis=0) & (alive.sum(axis=0) < honest_majority_quorum(f))
-            pooled = np.where(doubtful & (least > pooled), least.astype(np.float32), pooled)
+        alive = np.array([variance > _DEAD for _, variance in sites])
+        least = np.minimum(trimming.cautious(1.0, np.where(alive, spreads, np.nan), f), 1)
+        doubtful = alive.any(axis=0) & ~alive.all(axis=0) & (alive.sum(axis=0) < honest_majority_quorum(f))
+        pooled = np.where(doubtful & (least > pooled), least.astype(np.float32), pooled)
     return np.concatenate([centre, pooled])
 
 
-def abstention(length: int, revision: int) -> bytes:
-    """The value of a member that does not know it. Revision 1 has none, and counts it as a vote for zeros."""
-    return (b"\xff" if features_of(revision).tolerates_abstention else b"\0") * length
+def abstention(length: int) -> bytes:
+    """The value of a member that does not know it."""
+    return b"\xff" * length
 
 
-def common_value(values: Sequence[bytes], f: int, revision: int = REVISION) -> bytes:
+def common_value(values: Sequence[bytes], f: int) -> bytes:
     """The value of more than f, and of all but f that do not abstain. Zeros if there is none.
 
     It is that of the honest members if more than f of them know it, and these agree.
     """
     length = len(values[0])
-    no_vote = abstention(length, revision) if features_of(revision).tolerates_abstention else None
-    votes = [value for value in values if value != no_vote]
+    votes = [value for value in values if value != abstention(length)]
     value, count = max(Counter(votes).items(), key=lambda item: item[1], default=(b"", 0))
     return value if count >= max(one_honest_quorum(f), all_but_faulty(len(votes), f)) else bytes(length)

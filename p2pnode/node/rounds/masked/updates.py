@@ -7,8 +7,8 @@ import numpy as np
 
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
-from p2pnode.defence.choose import masked_mean_of
 from p2pnode.defence.common_model import CommonModel, Contribution
+from p2pnode.defence.masked import bounded_mean
 from p2pnode.defence.stages.outer_step import Chunks
 from p2pnode.defence.stages.tensor_norm import TensorNorm
 from p2pnode.masking.opening import Sum
@@ -85,7 +85,7 @@ class MaskedUpdates:
         if (opened := self.opened) is None:
             return {}
         self.kept = self._kept_in(step, opened.total.median)
-        mean = masked_mean_of(model.revision)(opened.total, float(self.bound[0]), self.norm, model.vector)
+        mean = bounded_mean(opened.total, float(self.bound[0]), self.norm, model.vector)
         usual_length = model.capped(step, mean, opened.total.median)
         model.move(step, Chunks(mean), usual_length)
         self.bound[0] = opened.total.next_bound

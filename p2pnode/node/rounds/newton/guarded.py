@@ -25,7 +25,7 @@ _UNLOWERED = 1e30
 
 
 class GuardedNewtonSection(PlainNewtonSection):
-    """Adds the defences of `regression.defence`. It is for f ≥ 1, since revision 6.
+    """Adds the defences of `regression.defence`. It is for f ≥ 1.
 
     After its matrix, a site sends in float32 the effects that its own rows show, and its statements for the pooled
     fits. These are zeros unless the fit `is_checking`.

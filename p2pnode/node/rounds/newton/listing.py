@@ -18,7 +18,5 @@ def newton_sections(
         from p2pnode.node.rounds.newton.masked import MaskedNewtonSection  # Other networks never load the masks.
 
         return [MaskedNewtonSection(run, model, training, masked)]
-    of_model = (GuardedNewtonSection if run.fit.guards_terms else PlainNewtonSection)(
-        run, model, training, config.terms
-    )
+    of_model = (GuardedNewtonSection if run.fit.robust else PlainNewtonSection)(run, model, training, config.terms)
     return [of_model] if run.study is None else [of_model, StudySection(run, run.study, training, config.site.me)]

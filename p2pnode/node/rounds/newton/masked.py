@@ -7,8 +7,8 @@ and each turn resolves directions that the rounding of the last one has hidden.
 Nobody can check a single masked matrix. With f ≥ 1, a step therefore assumes a share of the last matrix besides, which
 limits how fast a liar can lower the curvature. A liar can raise it in one direction by the length of an honest vector.
 Whitened matrices are near multiples of the identity, so a site sends that multiple as one entry, which keeps its vector
-short. If the sites' matrices differ much, a liar still has the room to slow the fit. Since revision 6, a `Ridge` keeps
-it from enlarging that room in each step.
+short. If the sites' matrices differ much, a liar still has the room to slow the fit. A `Ridge` keeps it from enlarging
+that room in each step.
 """
 
 import math
@@ -61,7 +61,7 @@ class MaskedNewtonSection(NewtonSection):
         """The bound of the next statement, and that of the next matrix."""
         self._in_triangle = algebra.triangle(np.where(np.eye(run.fit.size), 1.0, math.sqrt(2)))
         """With these factors, a triangle is as long as its whole matrix."""
-        self._ridge = Ridge(self._scheme.f) if run.fit.guards_terms else None
+        self._ridge = Ridge(self._scheme.f) if run.fit.robust else None
         self._defence = {} if self._ridge is None else {"ridge": self._ridge.state}
 
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:

@@ -46,7 +46,7 @@ class PlainNewtonSection(NewtonSection):
     def __init__(
         self, run: NewtonRun, model: CommonModel, training: LocalTraining, terms: RoundTerms, further_bytes: int = 0
     ) -> None:
-        recipe = replace(terms.recipe, consensus=Consensus("float32", 1.0, 0.0, run.genesis.revision))
+        recipe = replace(terms.recipe, consensus=Consensus("float32", 1.0, 0.0))
         alike = terms.training.model_copy(update={"average_samples": None})
         self._mean = first_model(np.zeros(run.fit.size + 1, np.float32), recipe, alike, terms.f)
         """Its vector is set to zero before each round, and so becomes the round's aggregate."""

@@ -6,7 +6,6 @@ import numpy as np
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import EMPTY_ROUNDS_MAX, NARROWER, too_wide_for_estimates
-from p2pnode.config.round_settings import features_of
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.sitedata.fit_record import FitRecord, ModelOutcome, write_fit
 from p2pnode.sitedata.tables.regression.model_fit import ModelFit
@@ -35,7 +34,7 @@ class NewtonRun:
         assert isinstance(learner, Trainer)
         assert isinstance(learner.task, TableTask)
         self.genesis, self._config, self._task, self._module = genesis, config, learner.task, learner.module
-        self.fit = ModelFit(self._task.schema, learner.vector.numpy(), robust=genesis.f > 0, revision=genesis.revision)
+        self.fit = ModelFit(self._task.schema, learner.vector.numpy(), robust=genesis.f > 0)
         self.study = Study(self._task.schema, len(genesis.members)) if genesis.has_estimates else None
         self.converged_after = np.zeros(1, "<i8")
         self.stop_at: int | None = None
@@ -81,13 +80,11 @@ class NewtonRun:
     def _record(self) -> FitRecord:
         study = None if self.study is None else self.study.record([one.name for one in self.genesis.members])
         schema, scaler = self._task.schema, self._task.scaler
-        # Earlier revisions have signed the marks of the pooled fit. With f = 0, the model has no defence to keep.
-        trusts_pooled = not features_of(self.genesis.revision).guards_newton or not self.genesis.f
         outcome = ModelOutcome(
             converged=self.fit.has_converged,
             steps=self.fit.steps,
             rounds=int(self.converged_after[0]) or None,
-            undetermined=undetermined_terms(schema, scaler, self.fit, study, trusts_pooled=trusts_pooled),
+            undetermined=undetermined_terms(schema, scaler, self.fit, study, trusts_pooled=not self.genesis.f),
             held=held_terms(schema, scaler, self.fit),
             estimates=None if study is None else study.digest,
         )

@@ -10,7 +10,6 @@ from numpy.typing import NDArray
 
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.consensus import REVISION
 from p2pnode.node.rounds.scores.claims import is_better
 from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
 from p2pnode.storage.cold_vectors import Allocate, in_memory
@@ -35,20 +34,17 @@ class BestRound:
 
     Args:
         stop_after: scores in a row without a better one after which the network is to stop; None never stops it.
-        revision: of the genesis.
         allocate: makes `vector`.
 
     Attributes:
         own: this site's own part of the best model, by its names in a checkpoint.
     """
 
-    def __init__(
-        self, length: int, f: int, stop_after: int | None, revision: int = REVISION, allocate: Allocate = in_memory
-    ) -> None:
+    def __init__(self, length: int, f: int, stop_after: int | None, allocate: Allocate = in_memory) -> None:
         self.vector = allocate(length)
         self.own: dict[str, NDArray[Any]] = {}
         self._counts = np.array([-1, 0, -1], "<i8")
-        self._f, self._stop_after, self._revision = f, stop_after, revision
+        self._f, self._stop_after = f, stop_after
 
     @property
     def round(self) -> int | None:
@@ -67,7 +63,7 @@ class BestRound:
         """By a model of which the sites claim these changes; None if too few do."""
         if self.round is None:
             return len(changes) >= one_honest_quorum(self._f) or None
-        return is_better([change for change in changes if change is not None], self._f, self._revision)
+        return is_better([change for change in changes if change is not None], self._f)
 
     def challenge(self, step: int, model: Vector, changes: Collection[int | None], *, counts: bool) -> bool:
         """Returns whether the model of this round is the new best. Only one that `counts` brings a stop nearer."""

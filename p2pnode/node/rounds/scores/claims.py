@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Literal, NamedTuple, TypeAlias, get_args
 
-from p2pnode.config.round_settings import REVISION, features_of
 from p2pnode.outputs.scores import ScoreJson, ValidationScoreJson
 from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.system.json_text import finite
@@ -186,14 +185,13 @@ def _is_failure(claim: Claim) -> bool:
     return not claim.score.is_valid and claim.change == WORST
 
 
-def is_better(changes: Collection[int], f: int, revision: int = REVISION) -> bool | None:
+def is_better(changes: Collection[int], f: int) -> bool | None:
     """Whether the trimmed mean of the sites' changes is negative; None if all of them may be false.
 
     Among up to 2f changes, the (f+1)th lowest decides. So a model wins if all honest sites find it better and f+1 of
-    them take part, and loses if none does. Before revision 4, up to 2f sites must be unanimous. Integers give every
-    machine the same answer.
+    them take part, and loses if none does. Integers give every machine the same answer.
     """
     if len(changes) < one_honest_quorum(f):
         return None
     ordered = sorted(changes)
-    return sum(ordered[f : len(ordered) - f] or [ordered[f if features_of(revision).accepts_few_claims else -1]]) < 0
+    return sum(ordered[f : len(ordered) - f] or [ordered[f]]) < 0

@@ -18,7 +18,7 @@ A site compares only scores of the same data. Data and code may change between t
 a new one scores the best model again. Verdicts leave out earlier scores if that model, or the final one, gets another
 score than it had, or if the number of samples has changed.
 
-From revision 9 on, the members decide as if a site with an invalid score had not scored, unless the model
+The members decide as if a site with an invalid score had not scored, unless the model
 `has_diverged`. Such a score is shared and shown all the same. It is no baseline: the site scores the best model again.
 """
 
@@ -32,10 +32,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.round_settings import features_of
 from p2pnode.config.scoring import EARLY_ROUNDS, default_interval
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.rounds.scores import verdicts
@@ -99,7 +97,6 @@ class Terms:
     stop_after: int | None = None
     shares: bool = True
     on_the_way: bool = True
-    revision: int = REVISION
     own_code: bool = False
     private: bool = False
     left_out: str | None = None
@@ -119,7 +116,6 @@ class Terms:
             genesis.stop_after,
             config.share_scores,
             config.evaluate_every > 0 or genesis.keep_best or genesis.rollback,
-            genesis.revision,
             genesis.training.task not in (TABLE_TASK, *TASKS),
             genesis.training.privacy is not None,
             genesis.left_out_name,
@@ -164,12 +160,11 @@ class Scoreboard:
         self._measured, self._timed, self._keep = measured, timed, keep
         self._names, self._steps, self._shared = terms.names, terms.steps, terms.score_every > 0
         self._voters = len(terms.names) - (terms.left_out is not None)
-        self._ignores_lone_failures = features_of(terms.revision).ignores_lone_failures
         self.every = terms.score_every or default_interval(terms.steps)
         self.best: BestRound | None = None
         chooses = terms.keep_best or terms.rollback
         if chooses:
-            self.best = BestRound(learner.length, terms.f, terms.stop_after, terms.revision, allocate)
+            self.best = BestRound(learner.length, terms.f, terms.stop_after, allocate)
         self._choosing = CLOSING if chooses else None
         self.pooling = CLOSING + chooses if pools else None
         self._exporting = CLOSING + chooses + pools if self._shared else None
@@ -265,7 +260,7 @@ class Scoreboard:
         if self._own is not None and self._terms.shares:
             compared = self.best is not None and at_best is not None and at_best[0] == self.best.round
             claim = Claim(self._own, change(self._own.loss, at_best[1]) if at_best and compared else None)
-            if self._ignores_lone_failures and not self._own.is_valid and self._had_valid_score():
+            if not self._own.is_valid and self._had_valid_score():
                 claim = claim._replace(change=WORST)
             if slot.exchange == self._choosing and compared and not self.keeps_best:
                 claim = claim._replace(much_worse=self._is_much_worse_than_best(self._own))
@@ -393,15 +388,11 @@ class Scoreboard:
         """Returns which model the network exports, by the agreed claims on the last one."""
         if self.keeps_best:
             return {True: _LAST, False: _EARLIER, None: _UNOPPOSED}[best.is_beaten(self._changes(claims))]
-        votes = sum(one.much_worse for one in claims)
-        if self._ignores_lone_failures:
-            votes = votes_for_rollback(claims, self._voters, self._terms.f)
+        votes = votes_for_rollback(claims, self._voters, self._terms.f)
         return _EARLIER if is_ruined(votes, self._voters, self._terms.f) else _LAST
 
     def _changes(self, claims: Sequence[Claim]) -> list[int | None]:
         """Returns the changes that decide whether the model of these claims is the new best."""
-        if not self._ignores_lone_failures:
-            return [claim.change for claim in claims]
         if self.best_round is None and has_diverged(claims, self._voters, self._terms.f):
             return []  # Any model with enough scores would become the first best one.
         return compared_changes(claims, self._voters, self._terms.f)
@@ -412,7 +403,7 @@ class Scoreboard:
 
     def _set_baseline(self, step: int, score: Score | None) -> None:
         """Notes this site's score of the best round's model, with which it compares later models."""
-        if self._ignores_lone_failures and score is not None and not score.is_valid:
+        if score is not None and not score.is_valid:
             score = None
         self.record.at_best, self._own_at_best = None if score is None else (step, score.loss), score
 

@@ -18,7 +18,6 @@ from numpy.typing import NDArray
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.newton import ROUNDS, model_shape
-from p2pnode.config.round_settings import REVISION, features_of
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.newton import Fields, Flatness, Search, Secants, damped_factor
@@ -67,33 +66,24 @@ class ModelFit:
 
     Args:
         weights: the model's initial parameters, from which the fit starts.
-        robust: whether the network tolerates liars.
-        revision: that of the genesis.
+        robust: whether the network tolerates liars. The fit then has the defences of `defence`.
         state: memory for the attribute of this name, if the caller wants to provide it.
 
     Attributes:
         size: the number of coefficients.
-        guards_terms: whether the fit has the defences of `defence`.
         state: the bytes of all that changes. The caller may overwrite them with those of another member.
         factor: the Cholesky factor L of the last information matrix, with the prior. The length of L⁻¹g is that of the
             Newton step for the gradient g, in standard errors. Gradients are sent, and compared, in this form.
             If `take_information` got a `norm`, it is the factor of that.
         information: the last sum of the sites' matrices, without the prior. It is 0 at first.
-        correction: what the model adds to the `point`, if the fit guards its terms. The search does not see it.
+        correction: what the model adds to the `point`, if the fit is robust. The search does not see it.
         held: 1 for the coefficient of each term that has needed this correction.
     """
 
     def __init__(
-        self,
-        schema: DataSchema,
-        weights: Vector,
-        *,
-        robust: bool,
-        revision: int = REVISION,
-        state: NDArray[np.uint8] | None = None,
+        self, schema: DataSchema, weights: Vector, *, robust: bool, state: NDArray[np.uint8] | None = None
     ) -> None:
-        self.schema, self._shape, self._robust = schema, model_shape(schema), robust
-        self.guards_terms = robust and features_of(revision).guards_newton
+        self.schema, self._shape, self.robust = schema, model_shape(schema), robust
         self.size = size = math.prod(self._shape)
         fields: Fields = [
             *Search.fields(size),
@@ -103,7 +93,7 @@ class ModelFit:
             *((name, "<i8", ()) for name in ("stage", "steps", "awaits_information")),
             ("error", "<f8", ()),
             # The state outlasts a change of f, so its size must not depend on that.
-            *((name, "<f8", (size * features_of(revision).guards_newton,)) for name in ("correction", "held")),
+            *((name, "<f8", (size,)) for name in ("correction", "held")),
         ]
         self._record = np.zeros((), fields) if state is None else state.view(fields).reshape(())
         self.state = self._record.reshape(1).view(np.uint8)
@@ -172,7 +162,7 @@ class ModelFit:
         """
         outputs, inputs = self._shape
         layer = np.zeros((len(weights) // inputs, inputs))
-        layer[-outputs:] = (self.point + self.correction if self.guards_terms else self.point).reshape(self._shape)
+        layer[-outputs:] = (self.point + self.correction if self.robust else self.point).reshape(self._shape)
         weights[:] = np.concatenate([layer[:, :-1].ravel(), layer[:, -1]])
 
     def statement(self, site: SiteModel) -> Numbers:
@@ -197,7 +187,7 @@ class ModelFit:
         step, length = self.search.trial - self.search.anchor, self.step_length
         change = algebra.dot(step, self._pull - self.prior * step / 2) - summed[-1] * length
         gradient = algebra.times(self.factor, summed[:-1])
-        if self._robust and not self._record["retreats"]:
+        if self.robust and not self._record["retreats"]:
             # A liar that has lengthened the step has also raised the gain that the anchor's gradient promises. It could
             # so drive an oscillation that grows without limit. Seen from the trial, the same lie shows the overshoot.
             # A liar can also feign one there, so this cuts a step only once.
@@ -220,18 +210,18 @@ class ModelFit:
             norm: the matrix that whitens the next gradients in place of the sum, because liars can shape the sum.
         """
         self._record["awaits_information"] = False
-        if margin is None and not self._robust:  # Masked sums are not blurred, and a liar's gradients prove nothing.
+        if margin is None and not self.robust:  # Masked sums are not blurred, and a liar's gradients prove nothing.
             with np.errstate(all="ignore"):  # False sums may overflow, and then give no step.
                 information = self._secants.corrected(self.search.anchor, self._record["gradient"], information)
         assumed = information if margin is None else information + margin
         if (step := self._newton_step(assumed)) is None:
             return
         is_growing = (
-            self._robust and (information.diagonal() > _GROWING * self.information.diagonal() + _NEGLIGIBLE).any()
+            self.robust and (information.diagonal() > _GROWING * self.information.diagonal() + _NEGLIGIBLE).any()
         )
         self.information[:] = information
         self._record["steps"] += 1
-        if self._record["stage"] == _Stage.WITH_PRIOR and not self._robust and self._is_within(step, _ROUGHLY):
+        if self._record["stage"] == _Stage.WITH_PRIOR and not self.robust and self._is_within(step, _ROUGHLY):
             self._record["with_prior"], self._record["stage"] = self.search.anchor + step, _Stage.WITHOUT_PRIOR
             if margin is None:  # The rounding of masked sums would look like information.
                 self._record["prior_information"] = information
@@ -240,9 +230,9 @@ class ModelFit:
         self.search.advance(step)
         if norm is not None and (factor := damped_factor(norm + np.diag(self.prior))) is not None:
             self.factor[:] = factor
-        is_last_stage = self._robust or self._record["stage"] == _Stage.WITHOUT_PRIOR
+        is_last_stage = self.robust or self._record["stage"] == _Stage.WITHOUT_PRIOR
         close = _CLOSE / 3 if self._secants.are_in_use else _CLOSE
-        if is_last_stage and not is_growing and self._is_within(step, _ROBUSTLY if self._robust else close):
+        if is_last_stage and not is_growing and self._is_within(step, _ROBUSTLY if self.robust else close):
             self._finish()
 
     def undetermined(self, contrasts: Numbers) -> NDArray[np.bool_]:
@@ -250,7 +240,7 @@ class ModelFit:
         if (flatness := self._flatness()) is None:
             return np.zeros(contrasts.shape[1], bool)
         found = flatness.undetermined(contrasts)
-        if self._robust:
+        if self.robust:
             found |= np.abs(algebra.times(contrasts.T, flatness.step(self.prior * self.search.anchor))) > _HELD_BACK
         return found
 
@@ -259,7 +249,7 @@ class ModelFit:
         """Returns the precision of the prior for each coefficient, which is 0 in the second stage."""
         deviations = np.full(self._shape, PRIOR_DEVIATION)
         deviations[:, -1] = INTERCEPT_DEVIATION
-        has_prior = self._robust or bool(self._record["stage"] == _Stage.WITH_PRIOR)
+        has_prior = self.robust or bool(self._record["stage"] == _Stage.WITH_PRIOR)
         return np.asarray(has_prior / np.square(deviations).ravel())
 
     def _newton_step(self, information: Numbers) -> Numbers | None:
@@ -283,7 +273,7 @@ class ModelFit:
 
     def _finish(self) -> None:
         end = self.search.trial
-        if not self._robust and (flatness := self._flatness()) is not None:
+        if not self.robust and (flatness := self._flatness()) is not None:
             end += flatness.flat_part(self._record["with_prior"] - end)
         self.search.anchor[:], self._record["stage"] = end, _Stage.CONVERGED
 

@@ -50,7 +50,7 @@ def uncompared(study: StudyRecord, *, trusts_pooled: bool = False) -> list[int]:
 
 def held_terms(schema: DataSchema, scaler: Scaler, fit: ModelFit) -> list[int]:
     """Returns the same kind of indices for the terms that have needed the fit's `correction`."""
-    if not fit.guards_terms:
+    if not fit.robust:
         return []
     terms, of_outputs = model_terms(schema, scaler), fit.held.reshape(model_shape(schema))
     return np.flatnonzero([one.input is not None and held[one.input] for held in of_outputs for one in terms]).tolist()

@@ -85,9 +85,9 @@ def test_network_without_attackers_is_never_capped():
 
 @pytest.mark.parametrize(
     ("settings", "is_capped"),
-    [({}, True), ({"revision": 7}, False), ({"shared_noise": True}, False)],
+    [({}, True), ({"shared_noise": True}, False)],
 )
-def test_only_a_new_masked_genesis_without_shared_noise_has_the_cap(settings, is_capped):
+def test_only_a_masked_genesis_without_shared_noise_has_the_cap(settings, is_capped):
     assert (network(secure_aggregation=True, **settings).cap is not None) == is_capped
 
 

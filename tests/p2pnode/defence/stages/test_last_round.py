@@ -10,7 +10,7 @@ LENGTH = CHUNK + 77
 
 
 def moved(rows, step=19, steps=20, codec="float32", start=0, **options):
-    model = common(rows.shape[1], steps=steps, revision=5, codec=codec, **options)
+    model = common(rows.shape[1], steps=steps, codec=codec, **options)
     model.vector += start
     updates = {member: model.format.encode(row.astype(np.float32), Claim()) for member, row in enumerate(rows)}
     model.advance(step, updates)

@@ -3,7 +3,6 @@ import numpy as np
 import pytest
 
 from p2pnode.config.consensus import Consensus
-from p2pnode.defence.choose import stages_of
 from p2pnode.defence.stages.outer_step import Chunks, OuterStep
 
 LENGTH = 200
@@ -12,8 +11,7 @@ LENGTH = 200
 def run(sites, rounds, **settings):
     """The model after each round. `sites` gives their models for the round and the common one."""
     model, seen = np.arange(LENGTH, dtype=np.float32) / 64 - 1.51, []
-    settings = Consensus(**settings)
-    outer = stages_of(settings.revision).outer_step(settings, LENGTH, rounds, 1.0)
+    outer = OuterStep(Consensus(**settings), LENGTH, rounds, 1.0)
     for step in range(rounds):
         updates = np.float32(sites(step, model.copy())) - model
         outer.take(
@@ -29,7 +27,6 @@ def test_converged_solvers_give_their_average_in_every_round(rounds):
         return np.full((2, LENGTH), [[9.0], [11.0]])
 
     assert run(solved, rounds) == pytest.approx(10)
-    assert run(solved, rounds, revision=2)[0] != pytest.approx(10, rel=0.2)
 
 
 @pytest.mark.parametrize("codec", ["float32", "sparse"])
@@ -40,7 +37,6 @@ def test_weights_that_are_pruned_one_by_one_stay_zero(codec):
         return [model]
 
     assert not run(pruning, 20, codec=codec)[-1, :20].any()
-    assert run(pruning, 20, codec=codec, revision=2)[-1, :20].all()
 
 
 def test_frozen_weights_stay_while_the_others_keep_their_momentum():
@@ -74,7 +70,6 @@ def test_sites_that_agree_move_the_model_as_far_as_they_moved():
         return np.diff(run(lambda _, model: [model + 1] * 2, 20, **settings)[:10, 0])
 
     assert moves() == pytest.approx(1, rel=1e-5)
-    assert moves(revision=4)[-1] > 1.8
     assert moves(outer_lr=1.4) == pytest.approx(2, rel=1e-5)
 
 
@@ -84,32 +79,16 @@ def test_momentum_makes_up_for_what_cancels_and_no_more(spread):
     assert seen[19] - seen[18] == pytest.approx(min(1 + spread, 0.7 * (1.95 + 0.95**2 * 0.8 * (1 + spread))), rel=1e-4)
 
 
-def test_updates_that_nearly_cancel_keep_the_bits_of_revision_4():
-    def sites(_, model):
-        return [model + 11, model - 9]
-
-    assert run(sites, 40).tobytes() == run(sites, 40, revision=4).tobytes()
-
-
 def test_aggregate_that_is_longer_than_the_usual_update_is_taken_as_it_is():
     seen = run(lambda _, model: [model + 1, model + 1, model + 4], 20)
     assert np.diff(seen[:10, 0]) == pytest.approx(2, rel=1e-5)
 
 
-@pytest.mark.parametrize("revision", [3, 4])
-def test_bits_of_revisions_3_and_4_are_fixed(revision):
-    def sites(step, model):
-        return [model * (np.arange(LENGTH) != step) + np.arange(LENGTH) % 3 * (100 if step == 4 else 0.25)]
-
-    assert blake3.blake3(run(sites, 8, revision=revision).tobytes()).hexdigest(8) == "1921483c034e2b91"
-
-
-def test_bits_of_revision_5_are_fixed():
+def test_bits_are_fixed():
     def sites(step, model):
         return [model + np.where(np.arange(LENGTH) % period == step % period, -0.3, 0.3) for period in (7, 11)]
 
-    assert blake3.blake3(run(sites, 12, revision=5).tobytes()).hexdigest(8) == "d3c7a48a7b46d380"
-    assert run(sites, 12, revision=5).tobytes() != run(sites, 12, revision=4).tobytes()
+    assert blake3.blake3(run(sites, 12).tobytes()).hexdigest(8) == "d3c7a48a7b46d380"
 
 
 def moved_by(outer, step, aggregate, usual_length):

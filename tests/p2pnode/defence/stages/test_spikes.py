@@ -1,7 +1,6 @@
 import numpy as np
 import pytest
 
-from p2pnode.config.genesis import RecipeSettings
 from p2pnode.defence.stages.spikes import LENGTH_MIN, RANK, cut_spikes
 from p2pnode.defence.stages.tensor_norm import TensorNorm
 from p2pnode.updates.kernels import CHUNK
@@ -28,23 +27,16 @@ def test_ordinary_means_small_models_and_networks_without_attackers_lose_nothing
         assert np.array_equal(cut(mean, most), mean)
 
 
-@pytest.mark.parametrize(("revision", "planted", "learned"), [(5, 0.2, 1), (7, 0.05, 0.8)])
-def test_attacker_cannot_spend_the_bound_on_one_weight_but_all_sites_can(revision, planted, learned):
-    sites, single = Sites(5, 1, length=LENGTH_MIN, revision=revision), np.eye(1, LENGTH_MIN)[0]
-    assert sites.move([(1 - single) / 64] * 4 + [single])[0] == pytest.approx(planted, rel=0.1)
-    assert sites.move([single] * 5)[0] == pytest.approx(learned, rel=0.1)
+def test_attacker_cannot_spend_the_bound_on_one_weight_but_all_sites_can():
+    sites, single = Sites(5, 1, length=LENGTH_MIN), np.eye(1, LENGTH_MIN)[0]
+    assert sites.move([(1 - single) / 64] * 4 + [single])[0] == pytest.approx(0.05, rel=0.1)
+    assert sites.move([single] * 5)[0] == pytest.approx(0.8, rel=0.1)
 
 
 @pytest.mark.parametrize(("move", "left"), [(-1, 0), (-0.5, 0.5), (1, 1.8)], ids=["pruned", "clamped", "grown"])
 def test_way_of_a_weight_towards_zero_is_no_spike(move, left):
-    sites, single = Sites(5, 1, length=LENGTH_MIN, revision=7), np.eye(1, LENGTH_MIN)[0]
+    sites, single = Sites(5, 1, length=LENGTH_MIN), np.eye(1, LENGTH_MIN)[0]
     for site in sites.sites:
         site.norm = TensorNorm([slice(0, 9), slice(9, LENGTH_MIN)])
         site.norm.codes[0] += 20
     assert sites.move([move * single] * 5, start=1)[0] == pytest.approx(left, abs=0.04)
-
-
-def test_only_networks_that_cut_spikes_need_the_new_revision():
-    masked = RecipeSettings(name="consensus", secure_aggregation=True)
-    assert [masked.for_new_network(newton=newton).revision for newton in (False, True)] == [8, 6]
-    assert RecipeSettings(name="consensus").for_new_network().revision == 5

@@ -3,9 +3,7 @@
 import numpy as np
 import pytest
 
-from p2pnode.config.genesis import RecipeSettings
 from p2pnode.defence.stages.unanimous import Unanimous
-from p2pnode.protocols.committee import Committee
 from tests.p2pnode.defence.stages import test_constraints
 from tests.p2pnode.defence.stages.test_constraints import DENSE, KEPT, run
 
@@ -34,9 +32,3 @@ def test_any_single_model_frees_a_weight():
     outcome = np.full(150_000, 7, np.float32)
     assert np.array_equal(Unanimous(rows).restored(outcome), np.where(np.ptp(rows, axis=0), 7, rows[0]))
     assert Unanimous([rows[0], rows[0] + 1]).restored(outcome) is outcome
-
-
-def test_existing_genesis_keeps_its_results():
-    existing = RecipeSettings(name="trimmed", rule="rotated-trimmed-mean")
-    assert not existing.recipe(Committee(5, 1)).keeps_unanimous
-    assert RecipeSettings(name="trimmed").for_new_network().recipe(Committee(5, 1)).keeps_unanimous

@@ -11,7 +11,7 @@ TRIAL = Trial("digits", "trimmed", 7, 1, 1)
 
 
 def key_in_a_new_run(trial):
-    for cached in (module._code, module._data, module.rule_and_revision):
+    for cached in (module._code, module._data):
         cached.cache_clear()
     return key_of(trial)
 
@@ -93,6 +93,6 @@ def test_trial_runs_again_under_another_default_rule(monkeypatch):
 
 
 def test_trial_runs_again_under_another_revision(monkeypatch):
-    before, (rule, revision) = key_of(TRIAL), module.rule_and_revision_of(TRIAL)
-    monkeypatch.setattr(module, "rule_and_revision_of", lambda _: (rule, revision + 1))
+    before = key_of(TRIAL)
+    monkeypatch.setattr(module, "REVISION", module.REVISION + 1)
     assert key_of(TRIAL) != before

@@ -70,11 +70,10 @@ def test_untrained_models_are_never_certified(tmp_path):
     assert model(homes[0]).any()
 
 
-def closing(first_step=0, patience=None, revision=2):
+def closing(first_step=0, patience=None):
     """The replica of a model with one parameter, in a network of 5 steps with f = 1; and its worker."""
     worker, final = Mock(trainer=Mock(length=1)), Mock(length=0, combine=lambda payloads, f: b"")
     genesis = SimpleNamespace(f=1, first_step=first_step, training=Mock(steps=5), recipe=Mock(patience=patience))
-    genesis.revision = revision
     return ClosingReplica(worker, final, genesis), worker
 
 
@@ -83,22 +82,21 @@ def closing(first_step=0, patience=None, revision=2):
     [
         (0, [(1, True), (2, True), (99, False)], [2]),
         (0, [(1, True), (2, True), (3, True), (0, False)], [2]),
+        (0, [(0, False), (1, True), (2, True), (-99, False)], [1]),
         (0, [(1, True), (0, False), (0, False)], []),
         (5, [(1, True), (0, True), (0, False)], []),
     ],
-    ids=["liar has no veto", "untrained is left out", "too few trained", "liar and joiner after the last step"],
+    ids=[
+        "liar has no veto",
+        "untrained is left out",
+        "liar and untrained have no veto",
+        "too few trained",
+        "liar and joiner after the last step",
+    ],
 )
 def test_member_without_the_last_step_neither_vetoes_nor_spoils_the_model(first_step, updates, expected):
     replica, worker = closing(first_step)
     rows = [np.frombuffer(np.float32(value).tobytes() + bytes([trained]), np.uint8) for value, trained in updates]
-    replica.apply(replica.position, dict(enumerate(rows)))
-    assert [call.args[0].item() for call in worker.end_with.call_args_list] == expected
-
-
-@pytest.mark.parametrize(("revision", "expected"), [(1, []), (2, [1])])
-def test_liar_and_a_member_without_the_last_step_cannot_veto_the_model(revision, expected):
-    replica, worker = closing(revision=revision)
-    rows = [np.frombuffer(np.float32(value).tobytes() + bytes([value > 0]), np.uint8) for value in (0, 1, 2, -99)]
     replica.apply(replica.position, dict(enumerate(rows)))
     assert [call.args[0].item() for call in worker.end_with.call_args_list] == expected
 

@@ -157,24 +157,23 @@ def test_counter_is_not_signed_although_most_sites_agree_on_it(tmp_path):
     assert [export_from_home(home, tmp_path / "out")["uncovered"] for home in homes] == [["steps"]] * 4
 
 
-def with_a_buffer(tmp_path, **recipe):
+def with_a_buffer(tmp_path):
     """A model, and its part in the closing round at one of four sites."""
     model = nn.Linear(4, 1)
     model.register_buffer("steps", torch.zeros(()))
-    home = homes_for(model, tmp_path, 4, 1, **recipe)[0]
+    home = homes_for(model, tmp_path, 4, 1)[0]
     learner = SimpleNamespace(module=model, personal=None, norm_layers=[], exchanged=list(model.parameters()))
     learner.statistics = lambda: torch.empty(0)
     return model, FinalModel(home, Genesis.load(home.genesis), learner, None)
 
 
-@pytest.mark.parametrize(("revision", "signed"), [(None, True), (1, False)])
-def test_restarted_site_and_a_liar_cannot_leave_a_constant_unsigned(tmp_path, revision, signed):
-    _, final = with_a_buffer(tmp_path, revision=revision)
+def test_restarted_site_and_a_liar_cannot_leave_a_constant_unsigned(tmp_path):
+    _, final = with_a_buffer(tmp_path)
     restarted = final.propose()
     final.trained = True
     honest = final.propose()
     for lie in (bytes(final.length), b"\1" * final.length, restarted):
-        assert (final.combine([restarted, lie, honest, honest], 1) == honest) == signed
+        assert final.combine([restarted, lie, honest, honest], 1) == honest
 
 
 def test_untrained_site_and_a_liar_cannot_sign_the_initial_value_of_a_counter(tmp_path):

@@ -11,18 +11,18 @@ def test_statistics_are_those_of_the_pooled_data():
 
 
 @pytest.mark.parametrize("seed", range(5))
-@pytest.mark.parametrize("revision", [1, 2])
-def test_any_bits_of_one_member_leave_the_result_among_the_honest_values(seed, revision):
+def test_any_bits_of_one_member_leave_the_result_among_the_honest_values(seed):
     random = np.random.default_rng(seed)
     honest = random.uniform(1, 2, (2 + seed, 2000)).astype(np.float32)
     false = np.frombuffer(random.bytes(8000), np.float32).copy()
     false[:3] = false[-3:] = np.nan, np.inf, -np.inf
-    rows = [np.nan_to_num(false) if revision > 1 else false, *honest]
-    mean, statistics = trimmed_mean(rows, 1), pooled_statistics(rows, 1, revision)
+    rows = [np.nan_to_num(false), *honest]
+    mean, statistics = trimmed_mean(rows, 1), pooled_statistics(rows, 1)
     assert ((honest.min(0) <= mean) & (mean <= honest.max(0))).all()
+    assert np.array_equal(trimmed_mean([false, *honest], 1), mean)
     assert 1 <= statistics.min() <= statistics.max() <= 3
     assert mean.tobytes() == trimmed_mean(rows[::-1], 1).tobytes()
-    assert 1e30 < pooled_statistics(rows, 0, revision).max() < np.inf
+    assert 1e30 < pooled_statistics(rows, 0).max() < np.inf
 
 
 def channels(*sites):
@@ -36,10 +36,6 @@ def test_channel_that_is_dead_at_some_sites_does_not_magnify_the_others(lie, dea
     mean, variance = pooled_statistics(channels(*[(0, 0)] * dead, (0.5, 0.25), lie), 1)
     assert 0 <= mean <= 0.5
     assert 0.1 < variance <= 1
-
-
-def test_first_revision_keeps_its_tiny_variance():
-    assert pooled_statistics(channels((0, 0), (0, 0), (0.5, 0.25), (0, 1e-8)), 1, 1)[1] == np.float32(5e-9)
 
 
 @pytest.mark.parametrize("lie", [(0, 0), (0, 1)])

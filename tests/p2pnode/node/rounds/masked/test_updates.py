@@ -1,6 +1,5 @@
 """The bound follows the honest updates at once, and weights act before the rounding."""
 
-from dataclasses import replace
 from random import Random
 
 import numpy as np
@@ -22,12 +21,11 @@ UNIT = np.full(D, D**-0.5, np.float32)
 
 
 class Sites:
-    def __init__(self, n, f, average_samples=None, length=D, revision=5):
+    def __init__(self, n, f, average_samples=None, length=D):
         self.scheme, random = Scheme(n, f, 1, length), Random(0).randbytes
         members = (MaskingMember(self.scheme, NETWORK, me, SECRETS[me], KEYS[:n], random) for me in range(n))
         self.sites = [MaskedUpdates(member, average_samples) for member in members]
-        recipe = build_recipe("consensus", Committee(n, f), secure_aggregation=True, outer_momentum=0.0)
-        self.recipe = replace(recipe, consensus=replace(recipe.consensus, revision=revision))
+        self.recipe = build_recipe("consensus", Committee(n, f), secure_aggregation=True, outer_momentum=0.0)
 
     def move(self, updates, claims=None, start=0):
         """The model after a round in which all its weights begin at `start`."""

@@ -47,7 +47,9 @@ def test_false_curvature_cannot_freeze_a_coefficient_if_each_site_has_its_own_wa
             own[: len(entries)] = entries
 
     rows = own_wards(wards, level)
-    honest, before, now = (MaskedRounds(rows, 1, one).run(each) for one, each in ((6, None), (5, lie), (6, lie)))
+    honest, before, now = (MaskedRounds(rows, 1) for _ in range(3))
+    before.section._ridge = None
+    honest, before, now = honest.run(), before.run(lie), now.run(lie)
     error = np.sqrt(np.linalg.inv(honest.fit.factor @ honest.fit.factor.T)[0, 0])
     assert honest.fit.has_converged
     assert abs(now.effects[0] - honest.effects[0]) < error < (honest.effects[0] - before.effects[0]) / 4

@@ -76,12 +76,9 @@ def test_false_matrix_stops_only_an_undefended_fit(matrix):
 
 
 @pytest.mark.long
-def test_false_matrix_hardly_strengthens_a_false_gradient():
-    def errors(matrix, revision):
-        return PlainRounds(CORRELATED, 1, revision).run(lying(matrix, pulls=True)).errors_from(4)
-
-    assert max(errors(matrix, 5) for matrix in ("signal", "step")) < 1.2 * errors(None, 5) < 3
-    assert max(errors(matrix, 6) for matrix in ("signal", "step")) < 1
+@pytest.mark.parametrize("matrix", ["signal", "step"])
+def test_false_matrix_hardly_strengthens_a_false_gradient(matrix):
+    assert PlainRounds(CORRELATED, 1).run(lying(matrix, pulls=True)).errors_from(4) < 1
 
 
 @pytest.mark.long

@@ -292,9 +292,8 @@ def test_sites_that_never_had_a_valid_score_leave_the_choice_to_the_others():
     assert decisions([9, 5, 0, 6], [0] * 3, 0, dict.fromkeys((0, 1), range(4)), stop_after=1)[1] == 2
 
 
-def test_earlier_revision_keeps_its_decisions():
+def test_one_site_without_valid_scores_does_not_stop_the_run():
     run = [9, 8, 7, 6, 5], [0] * 3, 0, {0: range(1, 5)}
-    assert decisions(*run, stop_after=2, revision=8)[0][-1] == (0, 3)
     assert decisions(*run, stop_after=2)[0][-1] == (3, None)
 
 

@@ -74,9 +74,8 @@ def test_f_liars_cannot_overrule_more_than_f_honest_sites_that_agree(f, data):
 
 
 @pytest.mark.parametrize("f", range(4))
-def test_no_lies_overrule_f_plus_1_honest_claims_and_earlier_revisions_keep_their_rule(f):
+def test_no_lies_overrule_f_plus_1_honest_claims(f):
     for honest, liars in product(range(f + 1, 2 * f + 3), range(f + 1)):
         for gains, lies in product(choices((1, WORST), honest), choices((-WORST, -1, 0, 1, WORST), liars)):
             better = [*(-gain for gain in gains), *lies]
             assert (is_better(better, f), is_better([*gains, *lies], f)) == (True, False)
-            assert is_better(better, f, revision=3) == (len(better) > 2 * f or max(better) < 0)

@@ -289,16 +289,16 @@ def test_only_member_of_a_network_gets_the_advice_of_its_own_fit():
     assert "Remedy: ignore one of these columns" in note
 
 
-@pytest.mark.parametrize(("revision", "f", "marks"), [(5, 1, [0]), (6, 0, [0]), (6, 1, [])])
-def test_earlier_revision_still_signs_the_marks_of_the_pooled_fit(revision, f, marks):
+@pytest.mark.parametrize(("f", "marks"), [(0, [0]), (1, [])])
+def test_marks_of_the_pooled_fit_alone_count_only_without_liars(f, marks):
     schema, honest = sites_of("logistic", "none")[0], honest_record("logistic", "none").fits[0]
     pooled = honest.model_copy(update={"gaps": ["collinear", None, None, None], "withheld": 1})
     record = StudyRecord(fits=[pooled, *(honest.model_copy(update={"without": name}) for name in NAMES)], sites={})
     run = SimpleNamespace(
-        genesis=SimpleNamespace(revision=revision, f=f, members=[], first_network=bytes(32)),
+        genesis=SimpleNamespace(f=f, members=[], first_network=bytes(32)),
         study=SimpleNamespace(record=lambda _: record),
         fit=SimpleNamespace(
-            has_converged=True, steps=1, guards_terms=False, undetermined=lambda each: np.zeros(each.shape[1], bool)
+            has_converged=True, steps=1, robust=False, undetermined=lambda each: np.zeros(each.shape[1], bool)
         ),
         _task=SimpleNamespace(schema=schema, scaler=Scaler((0.0, 0.0), (1.0, 1.0))),
         converged_after=[1],

@@ -1,16 +1,18 @@
 """What honest sites differ in gives a liar no room on another term, and a clear effect keeps its sign."""
 
+from unittest.mock import patch
+
 import numpy as np
 import pytest
 
 from benchmarks.attacks.worst_table import examine
 from benchmarks.estimates.lies import Lie, Network
 from benchmarks.estimates.tables import outcome_of, table_of
+from p2pnode.node.rounds.newton.plain import PlainNewtonSection
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.sitedata.fit_record import ModelOutcome
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.defence import clear_effects
 from p2pnode.sitedata.tables.regression.defence.pooled_fits import PooledFits
 from p2pnode.sitedata.tables.regression.undetermined import held_terms, notes_on_model
@@ -39,6 +41,12 @@ def pulling(*direction):
     return lie
 
 
+def unguarded(rows, f):
+    """Returns rounds in which only the network's rule limits a liar."""
+    with patch("benchmarks.estimates.rounds.GuardedNewtonSection", PlainNewtonSection):
+        return PlainRounds(rows, f)
+
+
 def until_checking(rounds):
     for _ in range(rounds.rounds):
         if not rounds.fit.is_checking:
@@ -52,17 +60,11 @@ SIMPSON = [(2, -2, 0.4), (1, -1, 0.4), (0, 0, 0.4), (-1, 1, 0.4), (-2, 2, 0.4)]
 
 
 def test_unlike_levels_do_not_let_a_liar_reverse_a_slope():
-    before, now = (PlainRounds(UNLIKE_LEVELS, 1, revision).run() for revision in (5, 6))
-    assert before.effects[0] == pytest.approx(-0.25, abs=0.05), "an existing genesis keeps its result"
+    before, now = unguarded(UNLIKE_LEVELS, 1).run(), PlainRounds(UNLIKE_LEVELS, 1).run()
+    assert before.effects[0] == pytest.approx(-0.25, abs=0.05)
     assert now.fit.has_converged
     assert now.effects[0] == now.fit.point[0].astype(np.float32) > 0.08
     assert now.section.contributions[PeerId(3)].share < before.section.contributions[PeerId(3)].share / 2
-
-
-def test_existing_genesis_keeps_the_size_of_its_messages_and_of_its_state():
-    rounds = PlainRounds(UNLIKE_LEVELS, 1, revision=5)
-    assert rounds.section.lengths[TRAINING] == rounds.section.format.nbytes + 8 * algebra.triangle_size(3)
-    assert len(rounds.fit.state) == 1912
 
 
 def test_clear_effect_keeps_its_sign_in_every_round_although_honest_pulls_on_it_are_long():
@@ -89,7 +91,7 @@ def test_liars_cannot_feign_a_reversal_of_the_pooled_rows(f):
 @pytest.mark.parametrize(("first", "f"), [(1500, 1), (15000, 1), (1500, 2)], ids=["alike", "one large site", "f = 2"])
 def test_honest_reversal_of_the_pooled_rows_stays(first, f):
     rows = rows_of((*SIMPSON[0], first), *SIMPSON[1:], *SIMPSON[1:3] * (f - 1))
-    before, now = (PlainRounds(rows, f, revision).run() for revision in (5, 6))
+    before, now = unguarded(rows, f).run(), PlainRounds(rows, f).run()
     assert now.fit.has_converged
     assert now.effects[0] < -0.15
     assert now.effects == pytest.approx(before.effects, abs=0.02)
@@ -101,7 +103,7 @@ def test_reversal_that_one_site_causes_is_held_and_named():
     rounds = PlainRounds(rows_of((1, -1.5, 0.6), (-0.8, 0, 0.6), (0, 1.5, 0.6), (-4, 4, 0.6, 6000)), 1).run()
     assert rounds.fit.has_converged
     schema, scaler = rounds.schema, Scaler.of_schema(rounds.schema)
-    assert held_terms(schema, scaler, PlainRounds(UNLIKE_LEVELS, 1, revision=5).fit) == []
+    assert held_terms(schema, scaler, PlainRounds(UNLIKE_LEVELS, 0).fit) == []
     outcome = ModelOutcome(converged=True, held=held_terms(schema, scaler, rounds.fit))
     (note,) = notes_on_model(schema, scaler, outcome)
     assert ("'x0'" in note, "'x1'" in note, rounds.effects[0] > 0) == (True, False, True)
