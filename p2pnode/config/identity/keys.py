@@ -77,7 +77,7 @@ one slot (one broadcast by every member) among 128 members.
 
 _SEALED = "P2PNODE SEALED KEY"
 _SEALED_BEGIN = f"-----BEGIN {_SEALED}-----".encode()
-_SEALED = Format("sealed key")
+_SEAL_FORMAT = Format("sealed key")
 _SEAL_HEAD = struct.Struct(f">BII{argon2id.SALTBYTES}s")
 """The header of an encrypted key file holds the format's version, and the passes, bytes of memory and salt of Argon2id.
 The header is not encrypted, but it is authenticated together with the encrypted key.
@@ -222,7 +222,7 @@ class NodeKey:
 
 def _sealed(seed: bytes, passphrase: bytes) -> bytes:
     """Return the content of a key file in which the passphrase encrypts `seed`, the 32 bytes of a private key."""
-    head = _SEAL_HEAD.pack(_SEALED.version, SEAL_PASSES, SEAL_MEMORY_BYTES, random(argon2id.SALTBYTES))
+    head = _SEAL_HEAD.pack(_SEAL_FORMAT.version, SEAL_PASSES, SEAL_MEMORY_BYTES, random(argon2id.SALTBYTES))
     return _armoured(head + Aead(_derive_key(head, passphrase)).encrypt(seed, head))
 
 
@@ -247,7 +247,7 @@ def _unsealed(data: bytes, ask: PassphrasePrompt) -> bytes:
         raise ConfigError(
             "the file is damaged", remedy="restore it from a backup; no passphrase opens it", code="key.damaged"
         )
-    if not _SEALED.knows(sealed[0]) or len(sealed) != _SEAL_HEAD.size + _BOX_BYTES:
+    if not _SEAL_FORMAT.knows(sealed[0]) or len(sealed) != _SEAL_HEAD.size + _BOX_BYTES:
         raise ConfigError(
             f"sealed in version {sealed[0]}",
             remedy="run the version of p2pnode that sealed it",
