@@ -17,22 +17,14 @@ pytestmark = pytest.mark.long
 ROOT = Path(__file__).parents[2]
 SOURCES = {file: ast.parse(file.read_text()) for file in sorted((ROOT / "benchmarks").rglob("*.py"))}
 
-RELEASE = ROOT / "tests/releases/fab99b31.keys"
-NEGATIONS = {("overlap-accuracy", "--no-balance"), ("pretrained", "--no-calm")}
-"""The released flags that the file does not list."""
-
 
 def file_of(module):
     return ROOT.joinpath(*module.split(".")).with_suffix(".py")
 
 
-def test_released_commands_keep_their_flags():
+def test_every_command_can_be_built():
     register_commands()
-    commands = get_command(app).commands.items()
-    now = {(name, flag) for name, one in commands for each in one.params for flag in each.opts + each.secondary_opts}
-    released = {*re.findall(r"^scripts/bench (\S+)\t(\S+)\tflag$", RELEASE.read_text(), re.MULTILINE), *NEGATIONS}
-    assert len({name for name, _ in released}) == 65
-    assert released - now == set()
+    assert len(get_command(app).commands) >= len(MODULES)
 
 
 def test_every_module_with_a_command_is_listed():

@@ -73,7 +73,8 @@ def text(rows):
 
 
 def test_row_shows_position_and_missing_peers(tmp_path):
-    [row] = rows_of(tmp_path, STATUS, STATUS)
+    status = STATUS | {"banned": ["node4", "node5", "node6", "node7"]}
+    [row] = rows_of(tmp_path, status, status)
     assert (row["node"], row["silent"], row["step"], row["steps_per_second"]) == ("node0", 0.0, 3, None)
     assert (row["waiting_for"], row["late"]) == ([MISSING], [LATE])
     shown = text([row])
