@@ -80,17 +80,3 @@ def test_files_get_utf8_and_terminals_what_they_can_show(monkeypatch, encoding, 
     for stream in (sys.stdout, sys.stderr):
         stream.write("é帝\udcff")
         assert stream.buffer.getvalue() == written
-
-
-def test_path_that_the_locale_cannot_spell_is_refused_with_a_remedy(call, monkeypatch):
-    monkeypatch.setattr(sys, "getfilesystemencoding", lambda: "iso8859-1")
-    monkeypatch.setattr("p2pnode.network.relay.service.load_url", lambda folder: str(folder).encode("latin-1"))
-    code, _, error = call("relay", "帝")
-    assert (code, "帝: this locale's iso8859-1 cannot spell it. Remedy: set PYTHONUTF8=1" in error) == (2, True)
-
-
-def test_refusal_names_the_locale_if_it_has_garbled_an_argument(call, monkeypatch, tmp_path):
-    (table := tmp_path / "a.csv").write_text(TABLE, encoding="utf-8")
-    monkeypatch.setattr(sys, "getfilesystemencoding", lambda: "ascii")
-    code, _, error = call("schema", table, "--target", "größe".encode().decode("ascii", "surrogateescape"))
-    assert (code, "cannot spell an argument. Remedy: set PYTHONUTF8=1" in error) == (2, True)

@@ -14,8 +14,6 @@ from p2pnode.version import __version__
 
 __all__ = ["app", "run"]
 
-_UTF8 = "Remedy: set PYTHONUTF8=1, or use a UTF-8 locale"
-
 app = typer.Typer(
     cls=LazyGroup,
     help="Decentralized machine learning that tolerates Byzantine nodes.",
@@ -47,16 +45,8 @@ def run(began: float) -> None:
     try:
         with findings_as_json(), full_disk_errors(), access_errors(), plain_interrupts():
             app(obj=began)
-    except UnicodeEncodeError as error:
-        if (encoding := sys.getfilesystemencoding()) == "utf-8":
-            raise
-        cause = f"{error.object[:500]}: this locale's {encoding} cannot spell it"  # paths have the locale's encoding
-        print_status("[bold red]refused[/]", f"{cause}. {_UTF8}")
-        sys.exit(EXIT_SETTINGS)
     except ConfigError as error:
         print_status("[bold red]refused[/]", error)
-        if (encoding := sys.getfilesystemencoding()) == "ascii" and not "".join(sys.argv).isascii():
-            print_status("[yellow]note[/]", f"this locale's {encoding} cannot spell an argument. {_UTF8}")
         sys.exit(EXIT_SETTINGS)
     except P2PNodeError as error:
         print_status("[bold red]failed[/]", error)

@@ -61,7 +61,7 @@ class Outlet(QueueListener):
             done.wait()
 
     def drain(self, seconds: float = DRAIN_S) -> bool:
-        """Waits until the reader has taken everything, and returns whether it has. A present stall counts as waiting."""
+        """Waits until the reader has taken everything, and returns whether it has. A present stall counts too."""
         return self.written.wait(max(0.0, seconds - self.stalled_s))
 
     def handle(self, record: Any) -> None:  # noqa: ANN401  The library's listener passes on whatever was queued.

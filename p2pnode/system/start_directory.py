@@ -35,8 +35,10 @@ def located(path: str | Path, variable: str = "") -> Path:
             start directory comes first, because the command line was written for it.
     """
     places = [_START / path]
-    with suppress(OSError):
-        places.insert(_INHERITED.get(variable) == path, Path(path).absolute())
+    with suppress(OSError):  # The present directory may have been deleted.
+        places.insert(0, Path(path).absolute())
+    if _INHERITED.get(variable) == path:
+        places.reverse()
     return next(filter(os.path.exists, places), places[0])
 
 

@@ -6,7 +6,6 @@ A file that this user may not read gets the advice of `p2pnode.system.access` in
 """
 
 import json
-import re
 import tomllib
 from collections import Counter
 from collections.abc import Iterator
@@ -29,33 +28,11 @@ A genesis of 1,024 members takes less than 1 MiB.
 RESULTS_BYTES_MAX = 2**28
 """A file with a run's summary, its history, or the results of an experiment may have at most this many bytes."""
 
-KEY_PARTS_MAX = 16
-"""A dotted TOML key such as `a.b.c` may have at most this many parts.
-
-The parser's time and memory grow with the square of the number of parts.
-"""
-
-_CONTAINERS_MAX = 2**17
-"""A TOML file may have at most this many tables, lists and dots. Each may cost its parser a kilobyte of memory."""
-
 _PIECE_BYTES = 2**20
 
 _TOML_SYNTAX = (
     """write each key once, as key = value, with plain spaces and quotes: "text", 'C:\\path', 0.5, true, ["a", "b"]"""
 )
-
-# This pattern matches a TOML string or comment. Closing quotes are optional, so that no character is scanned twice.
-_STRING_OR_COMMENT = re.compile(
-    r"""
-      "{3} (?: [^"\\] | \\. | "(?!"") )*+ "{0,5}
-    | '{3} (?: [^'] | '(?!'{2}) )*+ '{0,5}
-    | " (?: [^"\\\n] | \\. )*+ "?
-    | ' [^'\n]*+ '?
-    | \# [^\n]*+
-    """,
-    re.VERBOSE | re.DOTALL,
-)
-_LONG_KEY = re.compile(rf"(?:\.[ \t]*+[\w-]++[ \t]*+){{{KEY_PARTS_MAX}}}")
 
 
 def require_size(path: Path, limit: int, remedy: str) -> None:
@@ -156,21 +133,9 @@ def read_toml(path: Path, remedy: str) -> dict[str, Any]:
     """Returns the values in a TOML file of at most `SETTINGS_BYTES_MAX` bytes.
 
     Raises:
-        ConfigError: as `read_text`, or if the file is not TOML, or would cost the parser too much time or memory.
+        ConfigError: as `read_text`, or if the file is not TOML.
     """
     text = read_text(path, SETTINGS_BYTES_MAX, remedy)
-    # Strings and comments are masked first, because their dots are no parts of a key.
-    masked = _STRING_OR_COMMENT.sub("_", text)
-    if _LONG_KEY.search(masked):
-        raise ConfigError(
-            f"{path}: a key has more than {KEY_PARTS_MAX} parts", remedy="mend that line", code="file.key-too-long"
-        )
-    if sum(map(masked.count, "[{.")) > _CONTAINERS_MAX:
-        raise ConfigError(
-            f"{path}: more tables and lists than the limit of {_CONTAINERS_MAX:,}",
-            remedy="check that it is the right file",
-            code="file.too-large",
-        )
     try:
         return tomllib.loads(text + "\n")  # Without a line end, an error in the last line would have no line number.
     except (ValueError, RecursionError) as error:

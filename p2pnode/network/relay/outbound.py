@@ -16,6 +16,7 @@ from functools import lru_cache, partial
 from ipaddress import ip_address, ip_network
 from typing import Any, Self, TypeVar, cast
 from urllib.parse import unquote_to_bytes, urlsplit
+from urllib.request import proxy_bypass_environment  # type: ignore[attr-defined]  # The stubs lack it.
 from weakref import WeakSet
 
 from p2pnode.config.settings import split_address
@@ -78,22 +79,12 @@ def proxy_for(address: str) -> Proxy | None:
 
 def is_exempt(address: str, no_proxy: str) -> bool:
     """Whether a `NO_PROXY` lists the address: by `*`, name, domain, IP address or network, with or without a port."""
-    host, port = split_address(address.lower())
-    for entry in ("localhost", "127.0.0.0/8", "::1", *no_proxy.lower().replace(",", " ").split()):
-        pattern = entry.removesuffix(f":{port}").strip("[]")
-        domain = pattern.lstrip("*.")
-        try:
-            ip = ip_address(host)
-        except ValueError:
-            if domain and f".{host}".endswith(f".{domain}"):
+    entries = ["localhost", "127.0.0.0/8", "::1", *no_proxy.replace(",", " ").split()]
+    for entry in entries:  # urllib knows no networks.
+        with suppress(ValueError):
+            if ip_address(split_address(address)[0]) in ip_network(entry, strict=False):
                 return True
-        else:
-            with suppress(ValueError):
-                if ip in ip_network(pattern, strict=False):
-                    return True
-        if pattern == "*":
-            return True
-    return False
+    return "*" in entries or proxy_bypass_environment(address, {"no": ",".join(entries).replace("*.", ".")})
 
 
 def _setting(name: str) -> str:

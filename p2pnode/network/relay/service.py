@@ -1,15 +1,15 @@
 """A relay as a process of its own. Its folder holds one file, `url`, so that the URL outlasts a restart."""
 
 import asyncio
-import fcntl
 import resource
 import signal
 import socket
-import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Address
 from pathlib import Path
+
+import psutil
 
 from p2pnode.config.identity.keys import certified_hosts
 from p2pnode.config.relay_url import PATH_MAX, RelayUrl
@@ -23,7 +23,6 @@ from p2pnode.system.files import replace_file, write_all
 URL_FILE = "url"
 
 _SPARE_DESCRIPTORS = 64
-_SIOCGIFADDR = 0x8915  # netdevice(7)
 
 
 async def run_relay(
@@ -137,13 +136,9 @@ def _public_host(listen_at: str, certificate: Path | None, earlier: RelayUrl | N
 
 
 def _own_host() -> str:
-    """The IPv4 address of an interface, a public one first. Only Linux tells them this way."""
-    ips = []
-    with socket.socket(type=socket.SOCK_DGRAM) as asking:
-        for _, name in socket.if_nameindex():
-            with suppress(OSError):
-                ips.append(IPv4Address(fcntl.ioctl(asking, _SIOCGIFADDR, struct.pack("256s", name.encode()))[20:24]))
-    ips = [ip for ip in ips if not ip.is_loopback]
+    """The IPv4 address of an interface, a public one first."""
+    addresses = (one for interface in psutil.net_if_addrs().values() for one in interface)
+    ips = [ip for one in addresses if one.family == socket.AF_INET and not (ip := IPv4Address(one.address)).is_loopback]
     return str(max(ips, key=lambda ip: ip.is_global)) if ips else socket.gethostname()
 
 

@@ -6,8 +6,6 @@ from pathlib import Path
 from zipfile import ZIP_DEFLATED, ZipFile
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from p2pnode.system.user_files import read_bytes, read_json, read_toml
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, changed
@@ -41,19 +39,6 @@ def test_limit_is_exact_and_holds_for_streams(file):
     for path in (file, Path("/dev/zero")):
         with raises("file.too-large", match=" 2 bytes"):
             read_bytes(path, 2, "")
-
-
-@pytest.mark.long
-@settings(max_examples=60)
-@given(st.text("a.#'\"\\\n "), st.sampled_from(["a", '"#"', "'\"'", " a "]), st.sampled_from(["", '""']))
-def test_dots_count_in_keys_and_nowhere_else(file, text, part, quotes):
-    value = text + ".a" * 20
-    before = f"# {value!r}\nv = {quotes}{json.dumps(value)}{quotes}\n"
-    file.write_text(before + ".".join([part] * 16) + " = 1.5")
-    assert read_toml(file, "")["v"] == value
-    file.write_text(before + ".".join([part] * 17) + " = 1.5")
-    with raises("file.key-too-long", match="16 parts"):
-        read_toml(file, "")
 
 
 @pytest.mark.long
