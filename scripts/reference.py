@@ -106,7 +106,7 @@ def _blocks() -> Iterator[str]:
     yield "## Commands"
     yield (
         "An option that takes a list may be repeated: `--ignore hiv --ignore ward` means `--ignore hiv,ward`. If you "
-        "repeat any other option, its last value counts, and a note names the dropped ones. Two targets are refused."
+        "repeat any other option, its last value counts. Two targets are refused."
     )
     commands = all_commands()
     yield from _commands(commands)
@@ -196,7 +196,8 @@ def _parameter(one: Any) -> tuple[str, str]:  # noqa: ANN401  a typer.core.Typer
     if one.param_type_name == "argument":
         return _code(str(one.metavar or one.name.upper()) + "…" * (one.nargs == -1)), _prose(one.help)
     default = "" if one.default in (None, "") or one.is_flag else f" Default: {_code(str(one.default))}."
-    notes = " Required." * one.required + " May be repeated." * (one.multiple and "repeat" not in one.help.lower())
+    may_repeat = one.multiple and one.name != "target" and "repeat" not in one.help.lower()  # Two targets are refused.
+    notes = " Required." * one.required + " May be repeated." * may_repeat
     return _code(one.opts[0]), _prose(one.help) + default + notes
 
 

@@ -50,7 +50,6 @@ _BLOCKS: list[str | list[Row]] = [
     "## Commands",
     [
         ("command.usage", "an unknown option, or a missing or malformed argument. Exit code 2"),
-        ("command.repeated", "a note: an option that takes one value was given several, and the last one counts"),
         ("command.several-values", "`--target` names more than one column. Exit code 2"),
         (
             "command.pictures",

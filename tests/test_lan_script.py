@@ -1,6 +1,5 @@
 """`scripts/lan` handles settings and failures, with a mock of Docker. `tests/environments` runs it on real engines."""
 
-import ast
 import json
 import os
 import re
@@ -9,15 +8,12 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from typer.main import get_command
 
-from p2pnode.cli import app
-from p2pnode.cli.lazy_commands import MODULES
-from p2pnode.system.lan_text import FOLDER, HOME, for_machine
 from tests.machines import require_linux
 
 pytestmark = pytest.mark.long
 
+HOME = "/home/node"
 ROOT = Path(__file__).parent.parent
 BUILT_FROM = "Dockerfile", ".dockerignore", "constraints.txt", "pyproject.toml", "setup.py", "protocols"
 
@@ -27,7 +23,6 @@ case "$*" in
   *" config --format json") cat settings.json ;;
   *chown*) ls home ;;
   *" gather") cat gathered ;;
-  *" filter") cat ;;
   *" build node") echo "$P2PNODE_SOURCE" > label; cp .requirements.tar built ;;
   *Labels*) cat label ;;
   *" ps --quiet node") cat node ;;
@@ -49,13 +44,13 @@ esac
 @pytest.fixture
 def clone(tmp_path):
     require_linux()
-    for folder in ("scripts", "bin", "files", "home", "p2pnode", "p2pnode/system"):
+    for folder in ("scripts", "bin", "files", "home", "p2pnode"):
         (tmp_path / folder).mkdir()
     shutil.copy(ROOT / "scripts/lan", tmp_path / "scripts")
     shutil.copy(ROOT / "compose.lan.yaml", tmp_path)
     for name in (*BUILT_FROM, "home/genesis.json", "node", "status", "gathered"):
         (tmp_path / name).touch()
-    for name in ("scripts/lan_requirements.py", "p2pnode/system/lan_text.py", "restarts"):
+    for name in ("scripts/lan_requirements.py", "restarts"):
         (tmp_path / name).write_text("0")
     for name, text in (("docker", DOCKER), ("sleep", "#!/bin/sh")):
         (tmp_path / "bin" / name).write_text(text)
@@ -211,48 +206,9 @@ def test_printed_path_is_taken_as_an_argument(clone):
     assert actions(clone) == ["predict /files/model.safetensors /files/a.csv --out b.csv"]
 
 
-def messages_in(node):
-    """Yields the strings of a syntax tree, without docstrings. A formatted value becomes the home, or else `X`."""
-    match node:
-        case ast.Expr(value=ast.Constant()):
-            pass
-        case ast.Constant(value=str(text)):
-            yield text
-        case ast.JoinedStr(values=parts):
-            yield "".join(
-                one.value if isinstance(one, ast.Constant) else HOME if "home" in ast.unparse(one) else " X"
-                for one in parts
-            ).replace("  X", " X")
-        case _:
-            for child in ast.iter_child_nodes(node):
-                yield from messages_in(child)
-
-
-def test_every_command_in_a_message_reaches_the_home_through_the_script(clone, monkeypatch):
-    monkeypatch.setenv(FOLDER, "files")
-    files = (file for file in (ROOT / "p2pnode").rglob("*.py") if file.stem != "lan_text")
-    sources = [text for file in files if "p2pnode " in (text := file.read_text())]
-    lines = set()
-    for message in {message for text in sources for message in messages_in(ast.parse(text))}:
-        shown = for_machine(message)
-        assert for_machine(shown) == shown
-        assert not re.search(rf"`p2pnode |(?<!lan )p2pnode ({'|'.join(MODULES)})\b|pip install \S+\[", shown), shown
-        lines |= {*re.findall(r"scripts/lan ((?:(?!, )[^`\n])+)", shown)}
-    assert len(lines) > 60
-    top = get_command(app)
-    for line in sorted(one for one in lines if not one.startswith(("edit ", "show "))):
-        run_node(clone, FINISHED)
-        if line.startswith(("invite", "join")):
-            (clone / "node").write_text("")
-        assert lan(clone, *line.split())[0] == 0, line
-        for action in {*actions(clone)} - {"stop", "start", "down", "up"}:
-            command, words = top, action.partition(" -- ")[0].split()
-            while words and hasattr(command, "commands"):
-                command = command.commands[words.pop(0)]
-            known = {flag for one in command.params for flag in (*one.opts, *one.secondary_opts)}
-            assert {word for word in words if word.startswith("--")} <= known, line
-            assert "HOME" not in words, line
-            assert words.count(HOME) <= 1, line
-            takes_home = any(one.name == "home" and one.required for one in command.params[:1])
-            if takes_home and command.name != "keygen":  # That one makes another home.
-                assert words[:1] in ([HOME], ["X"], ["X/NODE"]), line
+def test_script_explains_the_paths_and_commands_of_messages(clone):
+    (clone / "study").mkdir()
+    assert "/files is study, and HOME is /home/node" in lan(clone, "status", folder="study")[1]
+    run_node(clone, TRAINING)
+    assert lan(clone, "p2pnode", "members", "approve", HOME, "12ab") == (0, "")
+    assert actions(clone) == [f"members approve {HOME} 12ab"]

@@ -92,8 +92,6 @@ def test_every_flag_in_a_message_exists_in_its_command():
     unknown, flags = [], 0
     for path in sorted({*SOURCE.rglob("*.py"), *(SOURCE / "protocols").rglob("*.py")}):
         module = path.relative_to(SOURCE).as_posix()
-        if module == "system/lan_text.py":  # Its flags are those of `scripts/lan`.
-            continue
         served = served_by(module)
         for line, text in sentences(ast.parse(path.read_text(encoding="utf-8"))):
             flags += len(FLAG.findall(text))

@@ -1,4 +1,4 @@
-"""The class of all commands: a short help, one rule for repeated options, and remedies that fit the command."""
+"""The class of all commands: a short help, and remedies that fit the command."""
 
 import inspect
 from collections import defaultdict
@@ -12,12 +12,10 @@ from rich.table import Column, Table
 from rich.text import Text
 from typer.core import TyperCommand, TyperGroup
 
-from p2pnode.cli.console import answer, print_findings
-from p2pnode.cli.repeats import resolve_repeats
+from p2pnode.cli.console import answer
 from p2pnode.config.settings.declaration import Panel
 from p2pnode.config.settings.remedies import remedies_for
 from p2pnode.system.access import require_access
-from p2pnode.system.lan_text import for_machine
 
 OPTIONS_IN_ONE_PANEL = 15
 """A command with no more options lists them as it defines them."""
@@ -65,27 +63,18 @@ class Command(TyperCommand):
         return {}
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401
-        """Parse as typer does, and then apply the rules of `repeats`."""
         words = args.copy()  # the parser consumes its list
         try:
-            rest = super().parse_args(ctx, args)
+            return super().parse_args(ctx, args)
         except typer.BadParameter as error:
             _explain_unreadable(error, words)
             raise
-        if not ctx.resilient_parsing:  # shell completion prints nothing but its words
-            repeats = resolve_repeats(self, ctx, words)
-            ctx.params.update(repeats.lists)
-            print_findings(repeats.notes)
-        return rest
 
     def invoke(self, ctx: Any) -> Any:  # noqa: ANN401
         with remedies_for({flag for one in self.options if not one.hidden for flag in one.opts}, self.drops(ctx)):
             return super().invoke(ctx)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:  # noqa: ANN401
-        described: list[Any] = [self, *self.params]
-        for one in described:  # Typer prints on a console of its own.
-            one.help = one.help and for_machine(one.help)
         if all(one.name != HELP_ALL.name for one in self.options):
             super().format_help(ctx, formatter)
             return

@@ -1,74 +1,34 @@
 """The consoles, and how results are printed."""
 
-import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from itertools import takewhile
-from typing import Any, TypeVar
+from pathlib import Path
+from typing import TypeVar
 
-from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.segment import Segment
 from rich.table import Table
-from rich.text import Text
 
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding, Refusal
 from p2pnode.system.json_text import dump_json
-from p2pnode.system.lan_text import SCRIPT, for_machine, replacements
 from p2pnode.system.user_text import printable
 
 _Result = TypeVar("_Result")
 
-_LAN_COMMAND = re.compile(rf"[^\s`]?`{SCRIPT} [^`\n]*`\S*")
-
-_BOUND_SPACE = "\ufdd0"
-"""This noncharacter stands for a space while rich breaks lines. It would also break them at a no-break space."""
-
 
 class TextConsole(Console):
-    """Prints strings as they are: no markup, emoji names or control codes. Styles come from `rich.text.Text`.
-
-    Under `scripts/lan`, it rewrites commands and paths for the machine, before it breaks any line.
-    """
+    """Prints strings as they are: no markup, emoji names or control codes. Styles come from `rich.text.Text`."""
 
     def __init__(self, *, stderr: bool = False) -> None:
         super().__init__(stderr=stderr, markup=False, emoji=False)
 
-    def render_str(self, text: str, **settings: Any) -> Text:  # noqa: ANN401
-        return super().render_str(for_machine(text), **settings)
-
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
-        if isinstance(renderable, str) and SCRIPT in for_machine(renderable):
-            renderable = Text(renderable)
-        if isinstance(renderable, Text):
-            renderable = _with_whole_commands(_styled_for_machine(renderable), (options or self.options).max_width)
         for segment in super().render(renderable, options):
-            text = segment.text.replace(_BOUND_SPACE, " ")
-            yield segment if segment.control else Segment(printable(text), segment.style)
-
-
-def _with_whole_commands(text: Text, width: int) -> Text:
-    """Keeps each command of `scripts/lan` on one line if it fits, so that the user can copy it out of a table."""
-
-    def bound(found: re.Match[str]) -> str:
-        return found[0].replace(" ", _BOUND_SPACE) if cell_len(found[0]) < width else found[0]
-
-    if SCRIPT in text.plain:
-        text = text.copy()
-        text.plain = _LAN_COMMAND.sub(bound, text.plain)
-    return text
-
-
-def _styled_for_machine(text: Text) -> Text:
-    """Does what `for_machine` does, and keeps the styles of the other words."""
-    changed, position = text.blank_copy(), 0
-    for start, end, words in replacements(text.plain):
-        changed.append_text(text[position:start]).append(words)
-        position = end
-    return changed.append_text(text[position:]) if position else text
+            yield segment if segment.control else Segment(printable(segment.text), segment.style)
 
 
 people = TextConsole(stderr=True)
@@ -95,6 +55,14 @@ def print_status(what: str, message: object) -> None:
 def print_findings(findings: Iterable[Finding]) -> None:
     for one in findings:
         print_status("[yellow]note[/]", one)
+
+
+def warn_of_suffix(file: Path, content: str, suffixes: Sequence[str], advice: str = "") -> None:
+    """Warns if a written file has a suffix, and that is none of its format's."""
+    if file.suffix.lower() not in ("", *suffixes):
+        print_status(
+            "[yellow]warning[/]", f"{file}: the file holds {content}. Remedy: name it {file.stem}{suffixes[0]}{advice}"
+        )
 
 
 def print_result(result: _Result, show: Callable[[_Result], RenderableType], *, as_json: bool) -> None:
@@ -133,6 +101,4 @@ def _findings_of(error: BaseException) -> Sequence[Finding]:
         return [] if describe is None else [Finding("command.usage", "bad", describe(), "see the command's --help")]
     if isinstance(error, P2PNodeError):
         return [Finding.of("command.refused" if isinstance(error, ConfigError) else "command.failed", "bad", error)]
-    if isinstance(error, UnicodeEncodeError):
-        return [Finding("command.refused", "bad", str(error))]
     return [Finding.of("command.failed", "bad", repr(error))]

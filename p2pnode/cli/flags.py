@@ -10,7 +10,6 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 import typer
 
 from p2pnode.cli.command import HELP_ALL, OPTIONS_IN_ONE_PANEL
-from p2pnode.cli.repeats import CommaList
 from p2pnode.config.settings.declaration import Choices, Setting
 from p2pnode.config.settings.table import OPTIONS, Entry, choose
 from p2pnode.findings import Finding, unless_bad
@@ -37,6 +36,13 @@ class Only:
         )
 
 
+@dataclass(frozen=True)
+class Repeated:
+    """Annotates a text that typer collects as a list, so that `--ignore a --ignore b` means `--ignore a,b`."""
+
+    join: Callable[[list[str]], str] = lambda values: ",".join(filter(None, values))
+
+
 def flatten_options(command: Callable[..., None]) -> Callable[..., None]:
     """Replace a command's parameter of `Choices` by one option for each setting, and a dataclass by its fields.
 
@@ -54,10 +60,14 @@ def flatten_options(command: Callable[..., None]) -> Callable[..., None]:
     chosen = next((one for one in parameters if Choices in (one.annotation, *get_args(one.annotation))), None)
     only: Only | None = chosen and next(iter(get_args(chosen.annotation)[1:]), None)  # type: ignore[assignment]
     settings = [] if chosen is None else list(_options({one.name for one in parameters}, only))
+    flat = [one for each in parameters for one in (settings if each is chosen else (each,))]
+    lists = {one.name: (one, how) for one in flat for how in get_args(one.annotation) if isinstance(how, Repeated)}
 
     @wraps(command)
     def flattened(**given: Any) -> None:  # noqa: ANN401
         given.pop(HELP_ALL.name, None)
+        for name, (one, how) in lists.items():
+            given[name] = how.join(given[name]) if given[name] else one.default
         for name, group in groups.items():
             given[name] = group(**{field.name: given.pop(field.name) for field in fields(group)})
         if chosen is not None:
@@ -66,11 +76,15 @@ def flatten_options(command: Callable[..., None]) -> Callable[..., None]:
                 only.require(given[chosen.name])
         command(**given)
 
-    flat = [one for each in parameters for one in (settings if each is chosen else (each,))]
+    flat = [_as_list(one) if one.name in lists else one for one in flat]
     flat += [HELP_ALL] * (len(flat) > OPTIONS_IN_ONE_PANEL)
     keywords = [one.replace(kind=inspect.Parameter.KEYWORD_ONLY) for one in flat]
     flattened.__signature__ = signature.replace(parameters=keywords)  # type: ignore[attr-defined]
     return flattened
+
+
+def _as_list(text: inspect.Parameter) -> inspect.Parameter:
+    return text.replace(annotation=Annotated[list[str] | None, get_args(text.annotation)[1]], default=None)
 
 
 def _options(taken: set[str], only: Only | None) -> Iterator[inspect.Parameter]:
@@ -85,7 +99,7 @@ def _annotation(entry: Entry, *, hidden: bool) -> Any:  # noqa: ANN401
     kind = str if setting.parse else _plain_type(entry.field.annotation)
     option = typer.Option(help=setting.help, metavar=setting.metavar, hidden=hidden, show_default=kind is not bool)
     annotation = Annotated[kind if entry.open is not None else kind | None, option]  # type: ignore[valid-type]
-    return Annotated[annotation, CommaList(setting.alone)] if setting.is_list else annotation
+    return Annotated[annotation, Repeated()] if setting.is_list else annotation
 
 
 def _plain_type(annotation: Any) -> type:  # noqa: ANN401

@@ -19,7 +19,6 @@ from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError, disk_errors
 from p2pnode.export.trained_model import of_one_run
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
-from p2pnode.system.lan_text import SCRIPT
 from p2pnode.system.network_name import network_name
 
 
@@ -61,8 +60,8 @@ def results(home: HomeFolder, run: RunNumber = None) -> None:
     if any(member.relays for member in genesis.members):
         _print("note", "the genesis has the secret URL of a relay, so give it only to people who may use that relay")
     if commands := [f"  {one}" for one in checks if one]:
-        where = f"Copy {out.path.absolute()} into the folder `files` of any clone, and run this there."
-        _print("verify", "\n".join([f"{where} If p2pnode is installed, leave out `{SCRIPT}`.", *commands]))
+        where = f"Copy {out.path} into the folder `files` of any clone, and run this there after `scripts/lan`."
+        _print("verify", "\n".join([f"{where} If p2pnode is installed, run it as it stands.", *commands]))
     if not is_whole or failure_of(files):
         raise typer.Exit(EXIT_FAILED)
 

@@ -16,7 +16,6 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.export import set_files, supported_modules
 from p2pnode.export.checked_set import checked_set
-from p2pnode.export.file_formats import refuse_onnx
 from p2pnode.export.support import SupportedClasses, SupportedNumbers
 from p2pnode.export.supported_modules import Forward, Outputs, Question
 from p2pnode.node.rounds.certified.certificate import verify_model
@@ -81,7 +80,6 @@ def predict(
             of an adapter. A Python warning names each part that nobody signed, such as personal layers.
     """
     path = Path(model)
-    refuse_onnx(path)
     if Home(path).config.exists():
         raise ConfigError(
             f"{path}: a node's home, and not an exported model",

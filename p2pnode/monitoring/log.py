@@ -36,7 +36,6 @@ from p2pnode.monitoring.levels import LEVELS, Console, Level
 from p2pnode.remedies import usual_remedy
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.json_text import dump_json
-from p2pnode.system.lan_text import for_machine
 from p2pnode.system.network_name import network_name
 from p2pnode.system.outlet import Outlet, has_reader, send
 from p2pnode.system.user_text import printable
@@ -276,10 +275,7 @@ class _Tee:
             if self._console == "json":
                 print(line, flush=True)
             elif self._console == "people":
-                shown = {
-                    key: printable(for_machine(value)) if isinstance(value, str) else value
-                    for key, value in fields.items()
-                }
+                shown = {key: printable(value) if isinstance(value, str) else value for key, value in fields.items()}
                 if "network" in shown:
                     shown["network"] = network_name(shown["network"])
                 print(self._text(None, "", shown), file=sys.stderr, flush=True)

@@ -19,7 +19,6 @@ from p2pnode.monitoring.members.words import account_in, table_of
 from p2pnode.monitoring.metrics import render_metrics
 from p2pnode.outputs.status import StatusJson
 from p2pnode.system.json_text import dump_json
-from p2pnode.system.lan_text import values_for_machine
 
 _SHUTDOWN_S = 0.5
 """Limit for answers in progress when the server stops; it may apply twice."""
@@ -101,7 +100,6 @@ class AdminServer:
 
             answer["headlines"] = headlines([Observation.of(status)])
             answer["account_table"] = table_of(account_in(status))
-            return web.json_response(values_for_machine(answer), dumps=dump_json)
         return web.json_response(answer, dumps=dump_json)
 
     async def _get_metrics(self, request: web.Request) -> web.Response:

@@ -68,11 +68,11 @@ def table_of(seed):
 
 
 def printed(text, start):
-    """Returns the first command of a message that begins with `scripts/lan` and these words."""
-    found = re.search(rf"(?<=`)scripts/lan {start}[^`\n]*", text)
-    found = found or re.search(rf"scripts/lan {start}.*", text.replace("\\\n", ""))
+    """Returns the first command of a message that begins with `p2pnode` and these words, as the page has it typed."""
+    found = re.search(rf"(?<=`)p2pnode {start}[^`\n]*", text)
+    found = found or re.search(rf"p2pnode {start}.*", text.replace("\\\n", ""))
     assert found, text
-    return found[0]
+    return f"scripts/lan {found[0]}".replace(" HOME", " /home/node")
 
 
 def all_end(typed):
@@ -105,7 +105,7 @@ def found_network(machines, command, attacker=None, mistaken=None):
         print(f"==== {machine.name}\n{text}")
         assert dict(re.findall(r"(?m)^(?:sites)? +(\w)  ([\d.]+):", text)) == ADDRESSES
         assert ("which attacks" in text) == (machine is attacker)
-        assert not re.search("No resource found|/home/node", text)
+        assert "No resource found" not in text
         assert "building" not in text, "an equal clone must accept the founder's image"
     assert len({re.search(r"(?m)^name +(\S+)", text)[1] for text in texts}) == 1
 
@@ -189,25 +189,25 @@ def test_honest_machines_have_learned_and_hold_a_proof_also_after_a_power_cut(ho
 
 def carry_results(machine, other, text):
     """Copies the folder that `scripts/lan results` has named to another machine."""
-    folder = re.search(r"Copy (\S+) into", text)[1]
+    folder = "files/" + re.search(r"Copy (\S+) into", text)[1]
     shutil.copytree(machine.clone / folder, other.clone / folder)
     for label in ("genesis", "weights", "report"):
-        assert (machine.clone / re.search(rf"(?m)^{label} +([^\s:]+)", text)[1]).stat().st_uid == USER
+        assert (machine.clone / re.search(rf"(?m)^{label} +/([^\s:]+)", text)[1]).stat().st_uid == USER
 
 
 def test_printed_commands_verify_the_proof_here_and_elsewhere(honest):
     a, _, c, _ = honest
     carry_results(a, c, text := a.run(RESULTS))
-    assert "e equivocated" in c.run(printed(text, "p2pnode verify-evidence"))
+    assert "e equivocated" in c.run(printed(text, "verify-evidence"))
     assert c.run("sha256sum files/results-1/model.safetensors").split()[0] in text
-    assert "e equivocated" in a.run(printed(a.run("scripts/lan status"), "p2pnode verify-evidence"))
+    assert "e equivocated" in a.run(printed(a.run("scripts/lan status"), "verify-evidence"))
     (proof,) = (proof for one in a.get(f"{DASHBOARD}/status?headlines")["headlines"] for proof in one["proofs"])
-    assert "e equivocated" in a.run(proof["check"])
+    assert "e equivocated" in a.run(f"scripts/lan {proof['check']}")
 
 
 def test_files_of_the_home_can_be_read_and_edited(honest):
     d = honest[-1]
-    d.run(printed(d.run("scripts/lan p2pnode report /home/node"), "show"))
+    d.run("scripts/lan p2pnode report /home/node && scripts/lan show report.html > report.html")
     (stored,) = d.folder.glob("data/volumes/*/_data/report.html")
     assert sha256((d.clone / "report.html").read_bytes()).digest() == sha256(stored.read_bytes()).digest()
     before = d.run("scripts/lan show node.toml")
@@ -322,7 +322,7 @@ def test_doctor_names_the_command_for_a_new_address(machines, studied):
     c.boot()
     c.status(has_finished)
     command = printed(c.run(f"{DOCTOR} || true"), "members address")
-    assert command in spans(PAGE)
+    assert f"scripts/lan members address {command.split()[-1]}" in spans(PAGE)
     for machine in studied:
         assert f"to {c.address}:" in machine.run(command)
     assert re.search("good +peer c +linked", a.run(DOCTOR))
@@ -357,7 +357,7 @@ def test_script_that_fails_in_its_first_step_is_not_called_started(second, studi
     text = b.run(STOP + START, code=1)
     (studied[b] / "train.py").write_text(SCRIPT)
     assert re.search("(?m)^started", b.run(START))
-    assert 'File "files/train.py"' in text
+    assert 'File "/files/train.py"' in text
     assert not re.search("(?m)^started", text)
 
 
@@ -388,7 +388,7 @@ def test_models_of_both_studies_verify_elsewhere(remaining):
     a, _, c, _ = remaining
     for option, members in (("", 4), ("--run 2", 5)):
         carry_results(a, c, text := a.run(f"{RESULTS.strip()} {option}"))
-        assert re.search(rf"signed +by \d of {members} members", c.run(printed(text, "p2pnode verify-model")))
+        assert re.search(rf"signed +by \d of {members} members", c.run(printed(text, "verify-model")))
 
 
 def test_reboot_changes_no_byte_in_the_folders(remaining, studied):
@@ -409,7 +409,7 @@ def test_reboot_changes_no_byte_in_the_folders(remaining, studied):
 
 def test_printed_command_runs_a_finished_script_once_more(remaining, studied):
     a = remaining[0]
-    assert printed(a.run("scripts/lan logs"), "start --") == REPEAT
+    assert printed(a.run("scripts/lan logs"), "run /home/node --").endswith(REPEAT.partition("start")[2])
     a.run(REPEAT)
     a.status(has_ended_well)
     assert (studied[a] / "ends.txt").read_text() == "ended " * 3

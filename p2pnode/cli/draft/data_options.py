@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from p2pnode.cli.console import print_status
+from p2pnode.cli.flags import Repeated
 from p2pnode.cli.options import names
-from p2pnode.cli.repeats import CommaList, OnlyOne
 from p2pnode.config.data_schema import DataSchema, is_of_tables
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import require_compatible
 from p2pnode.errors import ConfigError
-from p2pnode.findings import Finding
+from p2pnode.findings import Finding, Refusal
 from p2pnode.sitedata.picture_folders import NO_TABLE, refuse_pictures
 from p2pnode.sitedata.schema_file import load_schema, outcome_words
 from p2pnode.sitedata.wording import listed
@@ -42,11 +42,20 @@ _FILES_OF_TASKS = ("*-ubyte*", "*.bin", "cifar-10-batches-bin")
 
 _OF_OUTCOMES = ("time", "counts", "exposure")
 
-_ONE_TARGET = OnlyOne(
-    "a network predicts one column",
-    "give one --target, and name the other outcomes by --ignore, so that they do not become features. Train a network "
-    "for each outcome",
-)
+
+def _several_targets(*targets: str) -> Refusal:
+    typed = " ".join(f"--target {shlex.quote(one)}" for one in targets)
+    remedy = (
+        "give one --target, and name the other outcomes by --ignore, so that they do not become features. Train a "
+        "network for each outcome"
+    )
+    return Refusal(Finding("command.several-values", "bad", f"{typed}: a network predicts one column", remedy))
+
+
+def _one_target(targets: list[str]) -> str:
+    if len(set(targets)) > 1:
+        raise _several_targets(*targets)
+    return targets[0]
 
 
 @dataclass(frozen=True)
@@ -54,17 +63,19 @@ class Layout:
     """What to know of tables to infer their schema."""
 
     target: Annotated[
-        str | None, typer.Option(help="Column to predict; 'NAME>NUMBER' makes two classes of its numbers."), _ONE_TARGET
+        str | None,
+        typer.Option(help="Column to predict; 'NAME>NUMBER' makes two classes of its numbers."),
+        Repeated(_one_target),
     ] = None
     columns: Annotated[
         str | None,
         typer.Option(help="Column names, a list: of tables without a header, or of your data frames."),
-        CommaList(),
+        Repeated(),
     ] = None
-    ignore: Annotated[str | None, typer.Option(help="Columns to leave out, a list."), CommaList()] = None
-    categories: Annotated[
-        str | None, typer.Option(help="Columns whose values are categories, a list."), CommaList()
-    ] = None
+    ignore: Annotated[str | None, typer.Option(help="Columns to leave out, a list."), Repeated()] = None
+    categories: Annotated[str | None, typer.Option(help="Columns whose values are categories, a list."), Repeated()] = (
+        None
+    )
     model: Annotated[Literal["linear", "mlp"] | None, typer.Option(help="Model of tables; default: linear.")] = None
     decimal: Decimal = None
     encoding: Encoding = field(default=None, kw_only=True)
@@ -98,7 +109,7 @@ class Data(Layout):
     classes: Annotated[
         str | None,
         typer.Option(help="Class names of your own task, a list, in the order of the model's outputs."),
-        CommaList(),
+        Repeated(),
     ] = None
     standardize: Annotated[
         bool, typer.Option("--standardize", help="Scale and impute your own task's features by common statistics.")
@@ -218,7 +229,7 @@ def inferred_schema(tables: Sequence[Path], layout: Layout) -> DataSchema:
         schema, notes = infer_schema(tables, hints)
     except ConfigError:
         if tables and _lists_columns(layout.target, tables[0], header, layout.encoding):
-            raise _ONE_TARGET.refusal(f"--target {shlex.quote(layout.target)}") from None
+            raise _several_targets(layout.target) from None
         raise
     for note in notes:
         print_status("[yellow]note[/]", note)

@@ -2,13 +2,13 @@
 
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
 from p2pnode.cli import rendering
 from p2pnode.cli.agreement import began_as
-from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.console import print_result, print_status, warn_of_suffix
 from p2pnode.cli.failures import failure_near, failure_of, warn_of, warn_of_file, warn_of_verdicts
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
 from p2pnode.cli.kept import Kept, kept_for_export, kept_or_own, note_better_kept
@@ -18,7 +18,6 @@ from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.export import contribution_words, set_words
-from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, refuse_onnx
 from p2pnode.node.rounds.certified.unsigned_parts import remarks
 from p2pnode.outputs.export import CheckedSetJson, ExportJson, MeasuredJson, OnnxExportJson, UncheckedSetJson
 from p2pnode.system.json_text import finite
@@ -40,7 +39,7 @@ def export(
     step: EndStep = None,
     kept: Kept = None,
     file_format: Annotated[
-        ExportFormat | None,
+        Literal["safetensors", "onnx"] | None,
         typer.Option(
             "--format", help="Default: safetensors. onnx includes the preprocessing, and needs the extra onnx."
         ),
@@ -80,7 +79,7 @@ def export(
         if chosen is not files:
             converted["kept"] = True
         print_result(converted, _onnx_text, as_json=as_json)
-        _warn_of_name(out, file_format)
+        warn_of_suffix(Path(out), "ONNX", [".onnx"])
         return
     write = export_with_set if chosen is files else export_from_home
     result: ExportJson = {**write(chosen, Path(out), task, folder=folder, compact=compact), **failed}
@@ -92,8 +91,8 @@ def export(
         ends = {name: failure_of(runs.begun[name].files) for name in result["set"]["models"]}
         if failures := {name: failure for name, failure in ends.items() if failure}:
             result["set"]["failures"] = failures
-    if not folder:
-        _warn_of_name(out, file_format)
+    if not folder and file_format is None:
+        warn_of_suffix(Path(out), "safetensors", [".safetensors"], ", or add --format onnx for other programs")
     text = f"weights  {out}: {_which_model(result)}" + set_words.left_out_line(result.get("left_out"))
     if "without" in result:
         text += f"\nwithout  {result['without']}: load it with strict=False"
@@ -140,11 +139,6 @@ def _local_statistics(result: ExportJson | OnnxExportJson) -> str:
         "differ. Remedy: unless these layers are personal, export the final model of a network that signs it, as "
         "after `p2pnode next propose --certify`"
     )
-
-
-def _warn_of_name(out: str, file_format: ExportFormat | None) -> None:
-    if warning := misleading_name(Path(out), file_format):
-        print_status("[yellow]warning[/]", warning)
 
 
 def _require_one_whole_file(out: str, *, folder: bool, compact: bool) -> None:
@@ -213,14 +207,6 @@ def verify_model(
     from p2pnode.export.checked_set import checked_set, has_set
     from p2pnode.node.rounds.certified.certificate import verify_model as verify
 
-    if is_onnx(file):
-        raise ConfigError(
-            f"{file}: this is an ONNX file, and a certificate covers only safetensors weights",
-            remedy="verify the file that `p2pnode export HOME model.safetensors` writes. Its SHA-256 is "
-            "source_sha256 in the ONNX file's metadata; nobody signed that entry, so take the ONNX file only from a "
-            "member that you trust",
-            code="model.onnx-not-verifiable",
-        )
     network = Genesis.load(genesis)
     found = verify(file, network, certificate)
     _require_expected(file, found.left_out, without or network.left_out_name)
@@ -324,7 +310,6 @@ def evaluate(
         model = load_from_home(chosen, task, device)
     else:
         refuse_choice(what, run, step, kept)
-        refuse_onnx(what)
         failed = warn_of_file(what)
         model = load_from_file(what, task, data_dir, device)
     result: MeasuredJson = {**model.measured(), **failed}

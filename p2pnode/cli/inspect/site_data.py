@@ -7,17 +7,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.console import print_result, print_status, warn_of_suffix
 from p2pnode.cli.draft.data_options import Data, Decimal, Encoding, Layout, check_tables, inferred_schema
 from p2pnode.cli.failures import warn_of_file
-from p2pnode.cli.flags import flatten_options
+from p2pnode.cli.flags import Repeated, flatten_options
 from p2pnode.cli.inspect.comparison import coefficient_table
 from p2pnode.cli.inspect.comparison import joining as joining
 from p2pnode.cli.options import AsJson, names
-from p2pnode.cli.repeats import CommaList
 from p2pnode.errors import ConfigError
 from p2pnode.export import set_words
-from p2pnode.export.file_formats import refuse_onnx, wrong_suffix
 from p2pnode.outputs.comparison import CoefficientJson
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.sitedata.wording import counted
@@ -53,13 +51,14 @@ def schema(
 
 
 @commands.command()
+@flatten_options
 def predict(
     model: Annotated[Path, typer.Argument(help="A model that was trained on tables, from `export`.")],
     table: Annotated[Path, typer.Argument(help="A CSV, TSV, xlsx or Parquet file with the model's columns.")],
     out: Annotated[
         Path | None, typer.Option(help="File to write, in any of these formats; default: print CSV.")
     ] = None,
-    keep: Annotated[str | None, typer.Option(help="Columns to copy to the result, a list."), CommaList()] = None,
+    keep: Annotated[str | None, typer.Option(help="Columns to copy to the result, a list."), Repeated()] = None,
     decimal: Decimal = None,
     as_json: AsJson = False,
     encoding: Encoding = None,
@@ -79,7 +78,6 @@ def predict(
     from p2pnode.sitedata.tables import predictions
     from p2pnode.sitedata.tables.model import TableModel
 
-    refuse_onnx(model)
     loaded = TableModel.load(model)
     caveats, others = {**_left_out(model), **warn_of_file(model)}, _set_of(model, loaded)
     if calibrate is not None:
@@ -96,8 +94,7 @@ def predict(
                 f"--out {out}: that is an input", remedy="choose another file", code="file.output-is-input"
             )
         found.save(out)
-        if warning := wrong_suffix(out, "CSV", ".csv", ".txt", ".tsv", ".xlsx", ".parquet"):
-            print_status("[yellow]warning[/]", f"--out {warning}, or end its name with .xlsx or .parquet")
+        warn_of_suffix(out, "CSV", (".csv", ".txt", ".tsv", ".xlsx", ".parquet"), ", or end it with .xlsx or .parquet")
         rows = len(found.table)
         result = {"predictions": str(out), "rows": rows, **caveats}
         print_result(result, lambda _: f"{out}: {rows:,} rows", as_json=as_json)
@@ -150,7 +147,6 @@ def coefficients(
     from p2pnode.sitedata.tables.model import TableModel
     from p2pnode.sitedata.tables.regression.undetermined import notes_on_model
 
-    refuse_onnx(model)
     loaded = TableModel.load(model)
     found: list[CoefficientJson] = [finite(asdict(one)) for one in loaded.coefficients()]
     if not found:

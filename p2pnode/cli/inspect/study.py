@@ -11,7 +11,6 @@ from typing import Literal
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
-from p2pnode.export.file_formats import suffix_error
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.study import GroupJson, StudyTableJson
 from p2pnode.sitedata import study_table
@@ -212,12 +211,10 @@ def save_csv(head: Sequence[str], lines: Iterable[Sequence[object]], file: Path)
     """Writes the file of `--csv`, in which no text is a formula. It replaces only a table of the same kind.
 
     Raises:
-        ConfigError: if the file has other content or another format's name, or it cannot be written.
+        ConfigError: if the file has other content, or it cannot be written.
     """
     from p2pnode.sitedata.tables.predictions import write_rows  # it loads Arrow
 
-    if problem := suffix_error(file, "CSV", ".csv", ".txt"):
-        raise problem.reworded(f"--csv {problem.text}", f"{problem.remedy}; a spreadsheet opens that")
     try:
         if _has_other_content(file, head):
             raise ConfigError(

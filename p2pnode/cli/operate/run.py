@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from p2pnode.cli import options
+from p2pnode.cli.flags import Repeated, flatten_options
 from p2pnode.cli.options import names, one_of
-from p2pnode.cli.repeats import CommaList
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.settings import check
@@ -23,24 +23,16 @@ LOG_FORMATS = ("text", "json")
 commands = typer.Typer()
 
 
-def _setting_of(attack: str) -> str:
-    """Return what one item of `--attack` sets. Of several items that set the same, the node follows only the last."""
-    if not attack:  # `--attack ""` leaves the node honest
-        return attack
-    from p2pnode.testbed.attacks.registry import setting_of
-
-    return setting_of(attack)
-
-
 @commands.command("run", cls=TakesScript)
+@flatten_options
 def run_home(
     context: typer.Context,
     home: options.HomeFolder,
     attack: Annotated[
-        str, typer.Option(help="For tests: be Byzantine, with attacks as in `testnet`."), CommaList(key=_setting_of)
+        str, typer.Option(help="For tests: be Byzantine, with attacks as in `testnet`."), Repeated()
     ] = "",
     task: options.UserCode = None,
-    accomplices: Annotated[str, typer.Option(help="For tests: the other Byzantine nodes, a list."), CommaList()] = "",
+    accomplices: Annotated[str, typer.Option(help="For tests: the other Byzantine nodes, a list."), Repeated()] = "",
     passphrase_file: options.PassphraseFile = None,
     log_level: Annotated[str, typer.Option(help=f"Lowest level to show: {', '.join(LEVELS)}.")] = "info",
     log_format: Annotated[str, typer.Option(help="text on standard error, or json on standard output.")] = "text",

@@ -9,13 +9,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pnode.cli.console import answer, people, print_result, print_status
+from p2pnode.cli.console import answer, people, print_result, print_status, warn_of_suffix
 from p2pnode.cli.inspect.runs import EndStep, RunNumber
 from p2pnode.cli.options import AsJson, DataDir, one_of
 from p2pnode.cli.study.simulation import SIMULATED
 from p2pnode.config.settings.table import choose
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError
-from p2pnode.export.file_formats import wrong_suffix
 from p2pnode.system.json_text import dump_json
 
 if TYPE_CHECKING:
@@ -165,5 +164,7 @@ def make_report(
         print_status("[bold]table[/]", f"{csv} has the study's first table")
         if study.reveals_withheld_rows(made["study_table"]["groups"]):
             print_status("[yellow]warning[/]", study.WITHHELD)
-    if out is not None and (warning := wrong_suffix(out, "HTML", ".html", ".htm")):
-        print_status("[yellow]warning[/]", f"--out {warning}; a browser can print that as PDF")
+    if csv is not None:
+        warn_of_suffix(csv, "CSV", (".csv", ".txt"), "; a spreadsheet opens that")
+    if out is not None:
+        warn_of_suffix(out, "HTML", (".html", ".htm"), "; a browser can print that as PDF")

@@ -10,8 +10,7 @@ from p2pnode.cli import options, rendering
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.drafting import data_folder, draft_network
-from p2pnode.cli.flags import Only, flatten_options
-from p2pnode.cli.repeats import CommaList
+from p2pnode.cli.flags import Only, Repeated, flatten_options
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings.declaration import Choices
@@ -57,7 +56,7 @@ def plan(
             help="Devices on which the nodes will train, as in `testnet`; default: all GPUs, or else the CPU. The "
             "steps are timed on the first one."
         ),
-        CommaList(),
+        Repeated(),
     ] = None,
     genesis: Annotated[
         Path | None,

@@ -10,9 +10,8 @@ from p2pnode.cli import options, rendering
 from p2pnode.cli.console import answer, people, print_findings, print_result
 from p2pnode.cli.draft.data_options import refuse_unread_pictures
 from p2pnode.cli.draft.drafting import data_folder, draft_network
-from p2pnode.cli.flags import Only, flatten_options
+from p2pnode.cli.flags import Only, Repeated, flatten_options
 from p2pnode.cli.options import names
-from p2pnode.cli.repeats import CommaList
 from p2pnode.config.alternatives import naming_alternatives
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.config.secure_aggregation import resolve_collusion
@@ -22,7 +21,6 @@ from p2pnode.errors import EXIT_FAILED, ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.committee import Committee as Members
-from p2pnode.testbed.attacks.registry import setting_of
 from p2pnode.testbed.batches import batch_note
 from p2pnode.testbed.simulation.schedules import RUSHING_SCHEDULE, SCHEDULES, TIMELY_SCHEDULE
 
@@ -62,9 +60,9 @@ class Runs:
         str,
         typer.Option(
             help="Attacks of the Byzantine nodes, as in `testnet`; twins; restored, where one of them is an honest "
-            "node that goes back to a backup; or all, one per run."
+            "node that goes back to a backup; or all, one per run. Default: all."
         ),
-        CommaList(alone=("all",), key=setting_of),
+        Repeated(),
     ] = "all"
     schedule: Annotated[
         str,

@@ -16,14 +16,13 @@ from p2pnode.cli.console import answer, people, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Compare, Data
 from p2pnode.cli.draft.drafting import data_folder, draft_network
-from p2pnode.cli.flags import flatten_options
+from p2pnode.cli.flags import Repeated, flatten_options
 from p2pnode.cli.inspect import site_data
 from p2pnode.cli.inspect.estimates import print_notes
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.cli.rendering.account import account_table
 from p2pnode.cli.rendering.estimates import estimate_tables
 from p2pnode.cli.rendering.left_out import new_site_table, preferred_lines
-from p2pnode.cli.repeats import CommaList
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.cli.study.testnet_notes import Notes
 from p2pnode.config.settings.declaration import Choices, Tell
@@ -45,7 +44,6 @@ from p2pnode.testbed.attacks.registry import (
     require_rounds,
     require_set,
     require_sizes,
-    setting_of,
 )
 from p2pnode.training.tasks.registry import TASKS
 
@@ -83,7 +81,7 @@ class TestnetNodes:
             help="Attacks of the Byzantine nodes, a list; see `p2pnode list attacks`. Or your FILE.py:NAME. Default: "
             "alie, equivocate from the middle of the run, and false-statistics where it applies."
         ),
-        CommaList(key=setting_of),
+        Repeated(),
     ] = None
     poisoned_share: Annotated[
         float, typer.Option(min=0, max=1, help="Share of poisons among the samples of every honest node.")
@@ -126,7 +124,7 @@ class Machines:
             help="Devices among which the nodes are dealt: cpu, or a list such as cuda:0,cuda:2; default: all GPUs, or "
             "else the CPU. A script sees its node's GPU as the first one."
         ),
-        CommaList(),
+        Repeated(),
     ] = None
     relay: Annotated[bool, typer.Option("--relay", help="Run all links through one relay, as behind firewalls.")] = (
         False

@@ -217,7 +217,6 @@ class Setting(Described):
         metavar: the name of the flag's value in the help.
         parse: the function that turns the flag's text into a value, if the field's type is not a plain one.
         is_list: whether the flag's text is a list with commas. Repeating the flag then extends the list.
-        alone: the words that a flag with a list accepts in place of the whole list.
         idle: a value that means the same as leaving the setting out.
         needs: the conditions that the rest of the network must meet if the setting is in use.
         default: the function that computes the value for a new genesis from the other settings and the facts, if the
@@ -240,7 +239,6 @@ class Setting(Described):
     metavar: str | None = None
     parse: Callable[[str], object] | None = None
     is_list: bool = False
-    alone: tuple[str, ...] = ()
     idle: object = None
     needs: tuple[Need, ...] = ()
     default: Callable[[Choices, Tell], object] | None = None

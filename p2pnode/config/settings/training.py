@@ -409,7 +409,6 @@ class TrainingFields(GenesisTable):
             example=shares.EQUAL,
             parse=shares.parse,
             is_list=True,
-            alone=(shares.AGREED, shares.EQUAL),
             needs=(
                 Need(
                     "balance",

@@ -416,24 +416,6 @@ def training_among(names: Iterable[str]) -> Aim | None:
     return aim
 
 
-def setting_of(text: str) -> str:
-    """What an item of a list of attacks sets. Of the items that set the same, a node follows only the last.
-
-    A node has one parameter for each attack on the protocol, one kind of poison, one lie about its statistics, and one
-    about its gradient sizes. Any other item stands for itself, as attacks on vectors take turns. So does an unknown
-    one, which `parse` refuses.
-    """
-    try:
-        name = parse(text).name
-    except ConfigError:
-        return text
-    if name in POISONS:
-        return "poison"
-    if name in ON_SIZES:
-        return "sizes"
-    return name if name in ON_THE_PROTOCOL or name == "false-statistics" else text
-
-
 def poison_attack(target: PoisonTarget, share: float) -> str:
     """The attack that makes this share of a node's samples poisons, as `parse` reads it."""
     return next(f"{name}={share}" for name, imitated in POISONS.items() if imitated == target)

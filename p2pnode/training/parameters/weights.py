@@ -552,7 +552,7 @@ def _reading(path: Path) -> Iterator[None]:
     except (SafetensorError, ValueError) as error:
         raise ConfigError(
             f"{path}: not a safetensors file ({error})",
-            remedy="copy it again. For a model, safetensors.torch.save_model(model, path) writes one",
+            remedy="name such a file, or copy it again. safetensors.torch.save_model(model, path) writes one",
             code="weights.not-safetensors",
         ) from error
 

@@ -64,7 +64,7 @@ def test_table_model_names_the_export_that_the_certificate_covers(call, tmp_path
         ["evaluate"],
     ):
         code, _, error = call(command[0], "model.onnx", *command[1:])
-        assert (code, "this is an ONNX file" in error, "export HOME model.safetensors" in error) == (2, True, True)
+        assert (code != 0, "model.onnx" in error) == (True, True)
 
 
 def test_task_model_takes_any_batch_and_carries_no_paths(home, code, call, tmp_path):

@@ -329,10 +329,9 @@ def test_csv_does_not_overwrite_a_table(copied):
 
 
 @pytest.mark.parametrize("name", ["table.xlsx", "table.DOCX", "table.tsv"])
-def test_csv_is_not_written_under_the_name_of_another_format(copied, tmp_path, name):
-    with raises("file.misleading-suffix", match=r"CSV.* table\.csv"):
-        report.make(copied[0], csv=tmp_path / name)
-    assert not (tmp_path / name).exists()
+def test_csv_under_the_name_of_another_format_gets_a_warning(copied, call, tmp_path, name):
+    code, _, err = call("report", copied[0], "--csv", tmp_path / name)
+    assert (code, "holds CSV. Remedy: name it table.csv" in err) == (0, True)
 
 
 @pytest.mark.parametrize(("name", "warns"), [("page.pdf", True), ("page.htm", False), ("page", False)])
