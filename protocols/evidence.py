@@ -60,5 +60,9 @@ class EvidencePool:
         return [ReportFault(proof.accused, Fault.EQUIVOCATED, proof), *self.add(proof)]
 
     def retransmit(self, peer: PeerId) -> list[Effect]:
-        """Sends all proofs of equivocation to a peer whose link was re-established."""
-        return [Send(peer, Evidence(self.held[accused])) for accused in sorted(self.held)]
+        """Sends this network's proofs of equivocation to a peer whose link was re-established.
+
+        A proof from before an upgrade stays here. The peer would find it invalid, and report this member.
+        """
+        proofs = (self.held[accused] for accused in sorted(self.held))
+        return [Send(peer, Evidence(proof)) for proof in proofs if proof.first.header.network == self.party.network]

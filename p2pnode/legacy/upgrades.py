@@ -43,6 +43,19 @@ def stand_in(rule: str | None) -> str | None:
     return f"{before}{plus}huber-mean" if last.partition("=")[0] in _FORMER_RULES else None
 
 
+def without_rule_state(checkpoint: Values) -> Values:
+    """Returns the arrays of an outdated network's checkpoint without the memory of its rule and of Newton's method.
+
+    Today's rule would misread them, so it begins with none. The model, optimizer, scores and best model stay.
+    """
+    of_rule = ("accounts", "cap", "study", *(("bound",) if "newton" in checkpoint else ()))
+    return {
+        name: array
+        for name, array in checkpoint.items()
+        if name not in of_rule and not name.startswith(("judge.", "newton"))
+    }
+
+
 def _to_revision_9(genesis: Values) -> Values | None:
     recipe, training = genesis["recipe"], dict(genesis["training"])
     rule = _rule_of_revision_9(recipe)

@@ -218,7 +218,7 @@ class Dialer:
             raise self._versions.refusal(versions)
         if (theirs := other_network(answer, network)) is not None:
             self._mesh.in_other_network(peer, theirs)
-            raise other_network_error(theirs, network)
+            raise other_network_error(theirs, self._genesis)
         if answer != upgraded(network, versions):
             raise LinkError("the peer refused the link")
         return version

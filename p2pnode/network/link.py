@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Protocol, cast
 
 from p2pnode.arrays.vectors import WireVector
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import LinkError, WireError
@@ -69,19 +70,21 @@ def other_network(head: bytes, network: bytes) -> bytes | None:
     return None if found is None or found[1].decode() == network.hex() else bytes.fromhex(found[1].decode())
 
 
-def other_network_error(theirs: bytes, ours: bytes) -> LinkError:
+def other_network_error(theirs: bytes, ours: Genesis) -> LinkError:
     """The error for a peer that is in another network than this node."""
+    if ours.previous is not None and ours.previous.upgrade and ours.previous.network == theirs.hex():
+        return LinkError(
+            "the peer has not upgraded this run",
+            remedy="ask its owner to upgrade p2pnode and to run the node again. If that site has finished the run, "
+            "take its export",
+            code="link.not-upgraded",
+        )
     return LinkError(
-        f"the peer is in network {network_name(theirs)}, this node in {network_name(ours)}",
+        f"the peer is in network {network_name(theirs)}, this node in {network_name(ours.network)}",
         remedy="none if one missed a change, as it follows when it runs; else compare both genesis files with "
         "`p2pnode genesis show`",
         code="link.other-network",
     )
-
-
-def describe_networks(theirs: bytes, ours: bytes) -> str:
-    """The message of `other_network_error`, for a log or a diagnosis."""
-    return str(other_network_error(theirs, ours))
 
 
 class Delegate(Protocol):

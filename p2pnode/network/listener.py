@@ -35,8 +35,8 @@ from p2pnode.network.link import (
     Link,
     LinkCallbacks,
     ReadExactly,
-    describe_networks,
     other_network,
+    other_network_error,
     peer_headers,
     upgraded,
 )
@@ -360,7 +360,7 @@ class Listener:
             self._mesh.no_link(peer, self._versions.explain_refusal(versions))
             return HTTPStatus.UPGRADE_REQUIRED
         if (theirs := other_network(request, self._network)) is not None:
-            self._mesh.no_link(peer, describe_networks(theirs, self._network))
+            self._mesh.no_link(peer, str(other_network_error(theirs, self._genesis)))
             self._mesh.in_other_network(peer, theirs)
             return HTTPStatus.MISDIRECTED_REQUEST
         if peer == self._me:

@@ -17,6 +17,7 @@ from p2pnode.protocols.evidence import EvidencePool
 from p2pnode.protocols.header import SignBatch, Signer, Verify
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.reconfiguration import Reconfiguration
+from p2pnode.protocols.rounds.gate import OPEN, Gate
 from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.partial_transfers import PartialTransfers
@@ -53,6 +54,7 @@ def assemble(
     sign_batch: SignBatch | None,
     tamper: ByzantineWrapper | None = None,
     corrupt: Callable[[Rounds], RoundHandler] | None = None,
+    gate: Gate = OPEN,
 ) -> Assembly:
     """The core of a member of this network.
 
@@ -64,13 +66,15 @@ def assemble(
         scores: the peers' faults and bans.
         tamper: makes a Byzantine node of it; None leaves it honest.
         corrupt: makes the handler of that node's rounds; None lets it follow their protocol.
+        gate: the node's own conditions on the updates that count in a round.
     """
     recipe, last = genesis.resolved_recipe, genesis.training.steps
     party = Context(start.member, genesis.committee, genesis.network, recipe.dtype, start.length, signer, verify)
 
     def round_engine(proofs: EvidencePool, pruned: PartialTransfers[Any] | None = None) -> RoundEngine:
         assert start.rounds is not None
-        rounds = Rounds(party, start.rounds.plan, start.rounds.position, start.rounds.kept, partials.offset, sign_batch)
+        begin = start.rounds
+        rounds = Rounds(party, begin.plan, begin.position, begin.kept, partials.offset, sign_batch, gate)
         handler = None if corrupt is None else corrupt(rounds)
         return RoundEngine(rounds, pruned, None if tamper else proofs, partial(succession, genesis), handler)
 

@@ -107,6 +107,7 @@ class Whereabouts:
         self._genesis = genesis
         self._network = genesis.network
         self._set = {one.network for one in later_runs(self.main)} if self.main else set()
+        self._upgraded = {one.up_to_date.network: one.network for one in later_runs(genesis)}
         self._has_returned = has_returned
         self._other_runs = [one.first_network for one in (*earlier, *later_runs(genesis)) if one.left_out is not None]
         self._known = {self._network, *(one.network for one in earlier), *self._other_runs}
@@ -136,7 +137,7 @@ class Whereabouts:
 
     def _first_network(self, peer: PeerId, network: bytes) -> bytes:
         named, first = self._continued.get(peer, (network, network))
-        return first if named == network else network
+        return self._upgraded.get(network, first if named == network else network)
 
     def is_ahead(self, peer: PeerId) -> bool:
         """Returns whether this peer is in a later run, and so is done with the node's."""

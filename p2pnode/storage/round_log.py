@@ -363,16 +363,27 @@ def read_heads(folder: Path) -> Iterator[Head]:
     It changes no file, so it is safe to call while the log's node runs.
     """
     for path in reversed(log_files(folder)):
-        heads = []
-        # The running node may have deleted the file since it was listed.
-        with suppress(FileNotFoundError), path.open("rb") as file:
-            size = os.fstat(file.fileno()).st_size
-            file.readline(2 * len(_MARK))
-            while fields := _next_fields(file, size):
-                kind, step, exchange, length, digest = fields
-                heads.append(Head(path.name.partition("-")[2], kind, Slot(step, exchange), digest))
-                file.seek(length, os.SEEK_CUR)
-        yield from reversed(heads)
+        yield from reversed([head for head, _ in _places_in(path)])
+
+
+def read_records(folder: Path, kind: int) -> Iterator[tuple[str, Record]]:
+    """Yields each undamaged record of this kind with its network's hash, the earliest first. It changes no file."""
+    for path in log_files(folder):
+        for head, place in _places_in(path):
+            if head.kind == kind and digest_of(data := _read(path, place, None)) == head.digest:
+                yield head.network, Record(kind, head.slot, head.digest, data)
+
+
+def _places_in(path: Path) -> Iterator[tuple[Head, _Place]]:
+    first, _, network = path.name.partition("-")
+    # The running node may have deleted the file since it was listed.
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        file.readline(2 * len(_MARK))
+        while fields := _next_fields(file, size):
+            kind, step, exchange, length, digest = fields
+            yield Head(network, kind, Slot(step, exchange), digest), _Place(int(first), file.tell(), length)
+            file.seek(length, os.SEEK_CUR)
 
 
 def _next_fields(file: BinaryIO, size: int) -> tuple[int, int, int, int, Digest] | None:

@@ -21,6 +21,7 @@ from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Signature, SigningRequest, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.rounds.effects import After, Keep, RoundEffect, RoundTimer, SendRound, Wait
+from p2pnode.protocols.rounds.gate import OPEN, Gate, Objection
 from p2pnode.protocols.rounds.messages import (
     Body,
     Choice,
@@ -65,10 +66,16 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         slot: The round.
         votes: The voting state that the member stored last for this round.
         certificates: The valid certificates of updates that the member holds, by origin. The caller adds to them.
+        gate: The member's own conditions on the updates that count.
     """
 
     def __init__(
-        self, party: Context, slot: Slot, votes: Votes[Choice], certificates: Mapping[PeerId, Certificate]
+        self,
+        party: Context,
+        slot: Slot,
+        votes: Votes[Choice],
+        certificates: Mapping[PeerId, Certificate],
+        gate: Gate = OPEN,
     ) -> None:
         super().__init__(party, round_name(party.network, slot), votes, BALLOT_S)
         self.slot = slot
@@ -81,6 +88,7 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         """The timeout of each of the first f+1 ballots that run. The caller may raise it while `timed` is False."""
         self._usual_s = BALLOT_S
         self._certificates = certificates
+        self._gate = gate
         self._stored = votes
         self._passed: set[int] = set()
         """The ballots that lengthen no timeout: those passed over, and those that ended before the lists were due."""
@@ -101,6 +109,11 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         if own is None:
             return False
         return len(own.origins) == committee.n or len(self.lists.keys() & own.origins) >= committee.gather_quorum
+
+    @property
+    def objection(self) -> Objection | None:
+        """Returns why this member must not yet list the updates for which it holds certificates, or None if it may."""
+        return self._gate.objection(self.slot, {one: of.signed.header.digest for one, of in self._certificates.items()})
 
     @property
     def extra_wait_s(self) -> float:
@@ -266,7 +279,10 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
     def _supports(self, offer: UnionOffer | Renewal[Choice]) -> bool:
         # A new choice must match this member's own state and certificates. A renewal needs no such check, because the
         # honest members of the quorum that first prepared it have made the check.
-        return isinstance(offer, Renewal) or offer.change == self._choice(offer.change.origins)
+        if isinstance(offer, Renewal):
+            return True
+        choice = offer.change
+        return choice == self._choice(choice.origins) and self._gate.objection(self.slot, dict(choice.updates)) is None
 
     def _leader(self, ballot: int) -> PeerId:
         return super()._leader(self.party.network[0] + self.slot.step + ballot)

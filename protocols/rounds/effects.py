@@ -82,6 +82,7 @@ class Wait(Enum):
     HANDOVER = "the last holders of the state that goes to the next network"
     DISPUTE_NOTICE = "the time to name the members that have another state"
     DISPUTE = "members whose states may show which of the differing ones is right"
+    GATE = "updates that meet the member's own conditions"
     UPDATE_BUDGET = "the time to serve another update"
     STATE_BUDGET = "the time to serve another state"
 
@@ -436,6 +437,13 @@ class Tied:
 
 
 @dataclass(frozen=True, slots=True)
+class Blocked:
+    """The effect that asks the caller to stop the member, because no set of updates can meet its conditions."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class RoundsOver:
     """The effect that announces the end of the member's rounds in this network.
 
@@ -443,7 +451,7 @@ class RoundsOver:
     """
 
 
-RoundAction: TypeAlias = RoundJob | MaskJob | SendRound | SendUpdate | Hurry | Keep | Forget | Outvoted | Tied
+RoundAction: TypeAlias = RoundJob | MaskJob | SendRound | SendUpdate | Hurry | Keep | Forget | Outvoted | Tied | Blocked
 """The effects of the rounds that a node's core passes on to its runtime unchanged."""
 
 RoundEffect: TypeAlias = RoundAction | After | ReportFault | Notice | RoundsOver

@@ -10,7 +10,10 @@ from math import comb
 from p2pnode.protocols.header import Slot
 
 OPENING = 0
-"""The kind of the round before step 0, in which the members compute common statistics of their data."""
+"""The kind of the round before step 0, in which the members compute common statistics of their data.
+
+An upgraded network begins with a round of this kind at any step; see `Plan.hands_over`.
+"""
 
 TRAINING = 1
 """The kind of the rounds in which members exchange updates of the model. Each step has one such round."""
@@ -59,6 +62,8 @@ class Plan:
             `p2pnode.protocols.rounds.timing.loading`.
         first_wait_s: The longest such wait before this member's first vote in a run, if it is longer than
             `start_wait_s`.
+        hands_over: Whether the first round agrees on the state with which an upgraded run goes on. That state may be of
+            any step, so the round that follows is the one that the worker reports.
     """
 
     first_step: int
@@ -72,13 +77,14 @@ class Plan:
     piece_bytes: int = 0
     start_wait_s: float = 0.0
     first_wait_s: float = 0.0
+    hands_over: bool = False
 
     def wait_at_start(self, position: Slot, *, voted: bool) -> float:
         """Returns the most seconds that a member waits for its peers to load when it starts in the round `position`.
 
         `voted` says whether its disk has votes.
         """
-        resumes = voted or position != self.first
+        resumes = voted or self.hands_over or position != self.first
         return start_wait(self.first_step, self.start_wait_s, self.first_wait_s, resumes=resumes)
 
     def masks(self, slot: Slot) -> bool:
@@ -106,7 +112,8 @@ class Plan:
     @property
     def first(self) -> Slot:
         """Returns the first round of this network."""
-        return Slot(0, OPENING) if OPENING in self.update_bytes and not self.first_step else self.at(self.first_step)
+        opens = self.hands_over or (OPENING in self.update_bytes and not self.first_step)
+        return Slot(self.first_step, OPENING) if opens else self.at(self.first_step)
 
     @property
     def final(self) -> Slot:

@@ -28,6 +28,7 @@ from p2pnode.protocols.header import Digest, PeerId, SignBatch, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.rounds.choosing import RoundBallots
 from p2pnode.protocols.rounds.effects import CheckUpdate, RoundEffect, SendRound
+from p2pnode.protocols.rounds.gate import OPEN, Gate
 from p2pnode.protocols.rounds.messages import Broadcasting, Choice, Choosing, RoundMessage
 
 
@@ -41,6 +42,7 @@ class Round:
         bases: The digest of the state from which each stored update was computed, by the update's digest. It is None
             for an invalid update. The caller adds to this mapping.
         collusion: The t of secure aggregation if this round's updates are masked, and otherwise 0.
+        gate: The member's own conditions on the updates that count.
     """
 
     def __init__(
@@ -50,11 +52,12 @@ class Round:
         votes: Votes[Choice],
         bases: Mapping[Digest, Digest | None],
         collusion: int = 0,
+        gate: Gate = OPEN,
     ) -> None:
         self.party = party
         self.slot = slot
         self.certificates: dict[PeerId, Certificate] = {}
-        self.ballots = RoundBallots(party, slot, votes, self.certificates)
+        self.ballots = RoundBallots(party, slot, votes, self.certificates, gate)
         self.unchecked: dict[PeerId, Digest] = {}
         """The digest of each origin's announced update, until the update has arrived and is checked."""
         self.checked: dict[PeerId, Digest] = {}
@@ -67,6 +70,7 @@ class Round:
         self.proposed = False
         self.listed = False
         self._bases = bases
+        self._gate = gate
         self._masked = collusion > 0
         quorum = party.committee.masked_echo_quorum(collusion) if collusion else None
         self._broadcasts = {one: SignedEchoBroadcast(party, slot, one, quorum) for one in party.committee.members}
@@ -110,7 +114,7 @@ class Round:
         """
         out: list[RoundEffect] = []
         for origin, digest in list(self.unchecked.items()):
-            if self.ballots.base is not None and digest in self._bases:
+            if self.ballots.base is not None and digest in self._bases and self._gate.admits(self.slot, origin):
                 valid = self._bases[digest] == self.ballots.base
                 # A certificate outweighs this member's own check, which a Byzantine origin can make fail at some
                 # members only.

@@ -22,6 +22,7 @@ waits for a later round, and memory depends on n alone. A peer in an earlier rou
   `p2pnode.protocols.rounds.standing`.
 - **Masks.** With secure aggregation, a member opens only the sum; see `p2pnode.protocols.rounds.unmasking`.
 - **Changes.** Honest members bring the last state to the next network; see `p2pnode.protocols.rounds.handover`.
+- **Upgrades.** A member may reject sets of updates; see `p2pnode.protocols.rounds.gate` and `Plan.hands_over`.
 """
 
 from collections.abc import Callable
@@ -37,6 +38,7 @@ from p2pnode.protocols.rounds.effects import (
     AdoptState,
     After,
     ApplyChoice,
+    Blocked,
     DownloadTimer,
     Forget,
     Hurry,
@@ -66,6 +68,7 @@ from p2pnode.protocols.rounds.effects import (
     Wait,
 )
 from p2pnode.protocols.rounds.ending import Ending
+from p2pnode.protocols.rounds.gate import OPEN, Gate
 from p2pnode.protocols.rounds.messages import (
     BYTES,
     PREFIX_BYTES,
@@ -122,6 +125,7 @@ class Rounds:
         offset: A function that returns from which byte on a peer must send the bytes of a digest, if an interrupted
             transfer has left their beginning.
         sign_batch: Signs several echoes at once. With None, the signer signs each alone.
+        gate: The member's own conditions on the updates that count.
     """
 
     def __init__(
@@ -132,6 +136,7 @@ class Rounds:
         kept: Kept,
         offset: Callable[[Digest, PeerId], int],
         sign_batch: SignBatch | None = None,
+        gate: Gate = OPEN,
     ) -> None:
         self.party = party
         self.plan = plan
@@ -147,6 +152,7 @@ class Rounds:
         self.downloads = Downloads(party.committee, offset)
         self.sealing = Sealing(party, plan.final, kept.certificate)
         self._sign_batch = sign_batch
+        self._gate = gate
         self._disk = Holdings(kept)
         self.unmasking = Unmasking(party, plan, kept, self._disk, self.attendance.connected)
         self._unsigned = kept.unsigned
@@ -380,10 +386,13 @@ class Rounds:
         if self.round is None and slot != self.plan.final:
             party = replace(self.party, dtype=BYTES, length=PREFIX_BYTES + self.plan.update_bytes[slot.exchange])
             votes, bases = self._disk.votes.get(slot, Votes()), self._disk.bases.setdefault(slot, {})
-            self.round = Round(party, slot, votes, bases, self.plan.collusion if self.plan.masks(slot) else 0)
+            collusion = self.plan.collusion if self.plan.masks(slot) else 0
+            self.round = Round(party, slot, votes, bases, collusion, self._gate)
             if slot.step < self._unsigned and self.round.ballots.abstain_if_votes_are_lost():
                 self._once(Notice("votes lost", "the disk lost votes of this round, so the node casts no more in it"))
-        self._forget(min(self._saved.step, slot.step - self.retention.rounds))
+        # A handover skips steps, but peers may need its decision until a later round has confirmed its outcome.
+        if not (self.plan.hands_over and before in (slot, self.plan.first)):
+            self._forget(min(self._saved.step, slot.step - self.retention.rounds))
         if slot != before:
             self._emit(self._serving.next_round())
         # The refill for late members is divided by f, so that f Byzantine members together earn one unit of delay.
@@ -479,7 +488,10 @@ class Rounds:
         """Sends the member's signed list of certified updates, once its wait for the slow members is over."""
         current = self._current
         if current.choice is None and not current.listed and self._patience.is_over(current, now):
-            self._emit(current.sign_list())
+            if (objection := current.ballots.objection) is None:
+                self._emit(current.sign_list())
+            elif self._waits.is_over(Wait.GATE, STUCK_S):
+                self._once(Blocked(objection.reason) if objection.is_final else Notice("round waits", objection.reason))
         return Cause.LISTED if current.listed else None
 
     def _vote(self, now: float) -> Cause | None:

@@ -160,17 +160,18 @@ class NetworkView:
         Raises:
             ConfigError: for such a run, if the change is not possible, or the home may not enter the next network.
         """
+        if self.genesis.is_outdated:
+            remedy = f"train on by `p2pnode next propose {self.home.path} --continue`"
+            raise ConfigError(
+                f"home {self.home.path}: an earlier release made this network, and it has not been upgraded",
+                remedy=remedy if self.has_finished else "run the node first, which upgrades it",
+                code="change.not-upgraded",
+            )
         if not extends(self.genesis, change) and self.has_finished:
             raise ConfigError(
                 f"home {self.home.path}: the run has finished, so this would have no effect",
                 remedy=if_finished,
                 code="change.run-finished",
-            )
-        if self.genesis.is_outdated and not (self.has_finished and change.lr is None and change.momentum is None):
-            raise ConfigError(
-                f"home {self.home.path}: an earlier release made this network, and it has not been upgraded yet",
-                remedy="run the node first, and propose the change then. A finished run needs more --steps for that",
-                code="change.not-upgraded",
             )
         if accused := unproven(change, self.equivocators):
             raise ConfigError(

@@ -16,7 +16,7 @@ from p2pnode.config.settings import split_address
 from p2pnode.config.site.home import Home
 from p2pnode.network.addresses import try_addresses
 from p2pnode.network.health.connectivity import Connectivity
-from p2pnode.network.link import describe_networks, other_network
+from p2pnode.network.link import other_network, other_network_error
 from p2pnode.network.relay.connect import Route
 from p2pnode.network.relay.failures import Cause, Failure, Unreachable, Way, failure_of
 from p2pnode.network.request import get
@@ -76,7 +76,7 @@ async def _probe(genesis: Genesis, route: Route, context: ssl.SSLContext, patien
     if (versions := announced_versions(head)) is not None and WIRE_VERSIONS.common(versions) is None:
         return ProbeResult(None, refused=True, trouble=WIRE_VERSIONS.explain_refusal(versions), way=answer.way)
     if (theirs := other_network(head, genesis.network)) is not None:
-        return ProbeResult(None, refused=True, trouble=describe_networks(theirs, genesis.network), way=answer.way)
+        return ProbeResult(None, refused=True, trouble=str(other_network_error(theirs, genesis)), way=answer.way)
     member = PeerId(genesis.certificates_der.index(answer.certificate))
     view = Connectivity.parse(answer.body or b"", len(genesis.members))
     return ProbeResult(member, clock_apart_s=_clock_apart(head), view=view, way=answer.way)

@@ -66,7 +66,7 @@ def needs_model(home: Home) -> bool:
     After a change that took effect at the very end, the members sign the model anew. And a home without a final state
     can vote for more steps only with its model.
     """
-    if (genesis := genesis_in(home.genesis)) is None:
+    if (genesis := genesis_in(home.genesis)) is None or genesis.is_outdated:
         return False
     if (final := FinalState.load(home)) is not None:
         return final.network != genesis.network.hex()

@@ -11,7 +11,14 @@ from p2pnode.config.leave_one_out import is_void
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, WireError
 from p2pnode.node.events import Action, ChangeReceived, OwnerApproves
-from p2pnode.node.membership.decisions import decision_of, save_memory, save_vouch, successor, vouch_of
+from p2pnode.node.membership.decisions import (
+    decision_of,
+    replaced_networks,
+    save_memory,
+    save_vouch,
+    successor,
+    vouch_of,
+)
 from p2pnode.node.membership.owner import Owner
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.protocols.change import STOP_MARGIN, Decision, document_digest
@@ -47,6 +54,8 @@ class ChangeDriver(Driver):
         self._proofs_seen = 0
         self._asked: set[PeerId] = set()
         """Members in another network that are being asked how this one ended."""
+        self._replaced = [(one, set[PeerId]()) for one in replaced_networks(home, genesis)]
+        """The networks that upgrades have replaced, each with the members that show a decision which ended it."""
 
     def keep(self, actions: Sequence[Action]) -> None:
         for action in actions:
@@ -123,6 +132,8 @@ class ChangeDriver(Driver):
         context = self._context
         data = await context.mesh.ask_for_decision(peer)
         vouch = None if data is None or self._engine.may_leave else await context.mesh.ask_for_vouch(peer)
+        if data is None:
+            await self._ask_about_replaced(peer)
         self._asked.discard(peer)
         if data is None or self.decision is not None:
             return
@@ -137,6 +148,22 @@ class ChangeDriver(Driver):
                 context.post(PeerMoved(peer, vouch_of(vouch)))  # one member's word must not make the node leave
         except (WireError, ConfigError) as error:
             context.log.warning("no proof of a change", peer=context.names[peer], reason=str(error))
+
+    async def _ask_about_replaced(self, peer: PeerId) -> None:
+        """Follow a change that the members decided while this node had already upgraded.
+
+        One of those that show it must be honest. A Byzantine member could have kept the decision from all others.
+        """
+        for replaced, witnesses in self._replaced:
+            if peer in witnesses or (data := await self._context.mesh.ask_for_decision(peer, replaced.network)) is None:
+                continue
+            with suppress(WireError, ConfigError):
+                successor(replaced, decision := decision_of(data))  # It checks the quorum.
+                witnesses.add(peer)
+                is_known = len(witnesses) >= replaced.committee.ready_amplification_quorum
+                if is_known and not self._stopped.is_set() and not is_void(replaced, decision.change.step):
+                    self.decision = decision
+                    self._stopped.set()
 
     def _decided(self, decision: Decision) -> None:
         change = decision.change

@@ -85,28 +85,45 @@ def enter(home: Home, genesis: Genesis, decision: Decision) -> Genesis:
         ConfigError: as `successor`.
         DiskError: if the disk fails.
     """
+    ended = ChangeDocument.decode(decision.change.document, "a change of the network").network
+    genesis = next((one for one in replaced_networks(home, genesis) if one.network.hex() == ended), genesis)
     following = successor(genesis, decision)
+    leave(home, genesis, following, decision)
+    return following
+
+
+def leave(home: Home, genesis: Genesis, following: Genesis, decision: Decision | None = None) -> None:
+    """Replace the home's genesis by the one that follows it, by this decision or else by an upgrade."""
     take_up(home, genesis)
-    path = _path(home, genesis.network)
     make_folder(home.changes)
     replace_file(home.ended_genesis(genesis.network.hex()), lambda fd: write_all(fd, genesis.public.text.encode()))
-    replace_file(path, lambda fd: write_all(fd, encode(decision)))
+    if decision is not None:
+        replace_file(_path(home, genesis.network), lambda fd: write_all(fd, encode(decision)))
     continue_run(home, genesis, following)
     replace_file(home.genesis, lambda fd: write_all(fd, following.text.encode()))
     with suppress(DiskError):  # an old approval does no harm
         forget(home, [genesis.network])
-    return following
+
+
+def replaced_networks(home: Home, genesis: Genesis) -> list[Genesis]:
+    """Returns the outdated networks that upgrades have replaced by this one, the latest first, with its routes."""
+    if genesis.previous is None or not genesis.previous.upgrade:
+        return []
+    if (before := genesis_in(home.ended_genesis(genesis.previous.network))) is None:
+        return []
+    return [before.model_copy(update={"members": genesis.members}), *replaced_networks(home, before)]
 
 
 def latest_genesis(home: Home, genesis: Genesis) -> Genesis:
     """The genesis of the last network that the home has entered since this one, which it now has again.
 
     An owner may put an older one back, from a backup or another member. The node's votes on the present network's end
-    would seem lost.
+    would seem lost. A change that the members decided before they upgraded also leads away from an upgraded network.
 
     Raises:
         DiskError: if the disk fails.
     """
+    genesis = next((one for one in replaced_networks(home, genesis) if load_decision(home, one.network)), genesis)
     while (data := load_decision(home, genesis.network)) is not None:
         DECISION.refuse_newer_mark(data, _path(home, genesis.network))
         try:
@@ -125,7 +142,7 @@ def load_decision(home: Home, network: bytes) -> bytes | None:
 
 
 def ended_networks(home: Home) -> list[Genesis]:
-    """Returns the genesis of each network that the home has left by a decision. Earlier releases kept none."""
+    """Returns the genesis of each network that the home has left. Earlier releases kept none."""
     files = sorted(home.changes.glob(home.ended_genesis("*").name))
     return [genesis for path in files if (genesis := genesis_in(path)) is not None]
 

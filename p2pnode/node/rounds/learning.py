@@ -11,11 +11,13 @@ from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import digest_of, digest_of_parts
 from p2pnode.defence.stages.work import without_judge
 from p2pnode.errors import ShapeMismatch
+from p2pnode.legacy.upgrades import without_rule_state
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.replica_config import ReplicaConfig
 from p2pnode.node.rounds.scores.best import BEST_MODEL
+from p2pnode.node.rounds.sections.handover import HandoverSection
 from p2pnode.node.rounds.sections.listing import list_sections
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Layout
 from p2pnode.node.rounds.sections.update import MODEL, OUTER_MOMENTUM, UpdateSection
@@ -48,6 +50,7 @@ class LearningReplica:
         training: takes the local steps.
         sections: the sections in their order; see `list_sections`.
         update: the first section, which carries the updates.
+        handover: the section by which an upgraded network agrees on its state, or None in any other network.
         layout: finds a section's bytes in a payload.
     """
 
@@ -59,16 +62,25 @@ class LearningReplica:
         self.sections = list_sections(config, self.model, self.training)
         assert isinstance(self.sections[0], UpdateSection)
         self.update = self.sections[0]
+        self.position = Slot(0, min(kind for section in self.sections for kind in section.lengths))
+        self.handover = HandoverSection([*self._common().values()], self.position) if terms.is_upgrade else None
+        if self.handover is not None:
+            self.sections.append(self.handover)
         self.layout = Layout(self.sections)
         own_bytes = sum(tensor.nbytes for tensor in learner.local_state().values())
         self.is_all_common = not own_bytes
         self.plan = self._plan(own_bytes)
-        self.position = self.saved = Slot(0, min(self.layout.lengths))
+        self.position = self.saved = self.plan.first if terms.is_upgrade else self.position
         self._unsaved = True
+
+    @property
+    def awaits_handover(self) -> bool:
+        """Whether the replica holds a state from before an upgrade, on which the members have not agreed yet."""
+        return self.plan.hands_over and self.position == self.plan.first
 
     def _plan(self, own_bytes: int) -> Plan:
         terms, site, learner = self.config.terms, self.config.site, self.learner
-        state_bytes, log_bytes = sum(array.nbytes for array in self.state()), site.log_bytes
+        state_bytes, log_bytes = sum(array.nbytes for array in self._common().values()), site.log_bytes
         if log_bytes is None:
             saved = state_bytes + sum(one.nbytes for section in self.sections for one in section.own_state().values())
             log_bytes = default_log_bytes(learner.length, saved, own_bytes, trainer=not learner.scripted)
@@ -82,6 +94,7 @@ class LearningReplica:
             log_bytes=log_bytes,
             start_wait_s=site.start_wait_s,
             first_wait_s=site.first_wait_s,
+            hands_over=terms.is_upgrade,
         )
         return self.update.planned(plan)
 
@@ -143,7 +156,7 @@ class LearningReplica:
     # The state.
 
     def state(self) -> Sequence[NDArray[Any]]:
-        return list(self._common().values())
+        return [np.zeros(self.plan.state_bytes, np.uint8)] if self.awaits_handover else list(self._common().values())
 
     @property
     def state_names(self) -> list[str]:
@@ -153,7 +166,7 @@ class LearningReplica:
     def adopt(self, slot: Slot, state: Payload) -> None:
         assert len(state) == self.plan.state_bytes
         self._unsaved = False  # as in `advance`
-        for array in self.state():
+        for array in self._common().values():
             scratch.copy(state[: array.nbytes], array.view(np.uint8))
             state = state[array.nbytes :]
         self.position, self._unsaved = slot, True
@@ -163,7 +176,7 @@ class LearningReplica:
         self._resume()
 
     def save(self) -> None:
-        if not self._unsaved:
+        if not self._unsaved or self.awaits_handover:
             return
         own = {name: tensor.numpy() for name, tensor in self.learner.local_state().items()}
         own[ROUND] = np.frombuffer(bytes([self.position.exchange]) + self.config.terms.network, np.uint8)
@@ -182,18 +195,24 @@ class LearningReplica:
         next_round = tensors.pop(ROUND).tobytes()
         if same_network := next_round[1:] == self.config.terms.network:
             self.position, self._unsaved = Slot(checkpoint.step, next_round[0]), False
+        elif self.handover is not None:
+            tensors = without_rule_state(tensors)
+            self.handover.position = self.plan.at(checkpoint.step) if checkpoint.step else self.handover.position
         elif checkpoint.step:
             self.position = self.plan.at(checkpoint.step)
         self.saved = self.position
+        reached = self.handover.position if self.handover is not None and self.awaits_handover else self.position
         for section in self.sections:
-            section.restore(tensors, self.position, same_network=same_network)
+            section.restore(tensors, reached, same_network=same_network)
         if (model := tensors[MODEL]).shape != self.model.vector.shape:
             raise ShapeMismatch(f"the checkpoint has {model.size} parameters, the model {self.learner.length}")
         for name, array in self._common().items():
-            scratch.copy(tensors.pop(name), array)
+            if same_network or name in tensors:  # Another rule may have kept other arrays.
+                scratch.copy(tensors.pop(name), array)
         tensors[MODEL] = self.model.vector
         self.learner.restore({name: torch.from_numpy(array) for name, array in without_judge(tensors).items()})
-        self._resume()
+        if not self.awaits_handover:
+            self._resume()
 
     def model_digest(self) -> Digest:
         named = [

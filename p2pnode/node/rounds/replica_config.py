@@ -29,6 +29,7 @@ class RoundTerms:
         first_step: the step with which the network begins.
         left_out: the member that has no effect on the model, whatever it sends; None if all members count.
         names: the members' names, in the order of their indices.
+        is_upgrade: whether the network replaces an outdated one.
     """
 
     recipe: Recipe
@@ -38,12 +39,14 @@ class RoundTerms:
     first_step: int = 0
     left_out: PeerId | None = None
     names: tuple[str, ...] = ()
+    is_upgrade: bool = False
 
     @classmethod
     def of(cls, genesis: Genesis) -> Self:
         recipe, left_out = genesis.resolved_recipe, genesis.left_out_index
         names = tuple(member.name for member in genesis.members)
-        return cls(recipe, genesis.training, genesis.f, genesis.network, genesis.first_step, left_out, names)
+        first_step, is_upgrade = genesis.first_step, genesis.is_upgrade
+        return cls(recipe, genesis.training, genesis.f, genesis.network, first_step, left_out, names, is_upgrade)
 
 
 @dataclass(frozen=True, slots=True)

@@ -228,6 +228,10 @@ class RoundWorker(Worker):
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         agreed = self.replica.agreed(slot, updates)
+        if self.replica.awaits_handover:
+            self._take_over(agreed)
+            if self.position != slot:  # Otherwise the run has not begun, and this is also its opening round.
+                return
         self._record_claims(agreed)
         with self._phases.during("aggregation"):
             self.replica.advance(agreed)
@@ -246,6 +250,14 @@ class RoundWorker(Worker):
         if self._on_step is not None and (self.model_step == self._steps or self.replica.training.shares_noise):
             self._undo_changes()
 
+    def _take_over(self, agreed: AgreedRound) -> None:
+        """Goes on with the state on which the members of an upgraded network have agreed."""
+        handover, terms = self.replica.handover, self.replica.config.terms
+        assert handover is not None
+        self.adopt(*handover.outcome(agreed.parts(handover), terms.f, terms.first_step))
+        self.save()
+        self._log.info("upgraded run goes on", round=self.position.step + 1)
+
     def _before_move(self, step: int, usual_length: float) -> None:
         """The median length of the updates lies between two honest ones, so Byzantine members cannot choose it."""
         model = self.exchanged_model
@@ -255,7 +267,8 @@ class RoundWorker(Worker):
     def _record_claims(self, agreed: AgreedRound) -> None:
         """Keep what the members state about their data, before a checkpoint can pass this round."""
         if agreed.slot.exchange == OPENING:
-            self._claims.opened({member: payload.tobytes() for member, payload in agreed.payloads.items()})
+            part = partial(agreed.layout.part, "opening", agreed.slot)
+            self._claims.opened({member: part(payload).tobytes() for member, payload in agreed.payloads.items()})
         elif agreed.slot.exchange == TRAINING and (rows := self.replica.update.stated_samples(agreed)) is not None:
             self._claims.stated_rows(rows)
 

@@ -21,6 +21,7 @@ from p2pnode.config.identity.keys import PassphrasePrompt, SignatureVerifier, Ve
 from p2pnode.config.recipe import RETAINED_STEPS_MAX
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.errors import ConfigError
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
@@ -30,6 +31,7 @@ from p2pnode.node.endings.record import read_record
 from p2pnode.node.events import Action
 from p2pnode.node.membership.decisions import load_memory
 from p2pnode.node.rounds.payloads import CorruptsRounds, counts
+from p2pnode.node.rounds.upgrade_gate import UpgradeGate
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.event_loop import PHASES, NodeParts, NodeRuntime
 from p2pnode.node.runtime.fault_log import FaultLog
@@ -46,6 +48,7 @@ from p2pnode.node.runtime.startup.preparation import (
 from p2pnode.node.runtime.startup.stores import Stores, open_stores
 from p2pnode.node.runtime.worker import OnStep, WorkerContext
 from p2pnode.protocols.header import SignBatch, SigningRequest
+from p2pnode.protocols.rounds.gate import OPEN, Gate
 from p2pnode.storage.checkpoint import Outbox
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.signer import DurableSigner
@@ -120,6 +123,13 @@ def build_node(
     if admin is not None:
         config = config.model_copy(update={"admin": admin})
     member = admit_member(home, config, log, ask)
+    if member.genesis.is_outdated:
+        raise ConfigError(
+            f"home {home.path}: an earlier release has finished this run, so no node can train it again",
+            remedy=f"take its model by `p2pnode export {home.path} FILE`, or begin the next run by `p2pnode next "
+            f"propose {home.path} --continue`",
+            code="run.finished-earlier",
+        )
     choose_threads(member, of_a_script=script is not None)
     stores, stopped = open_stores(member), asyncio.Event()
     worker_thread = ThreadPoolExecutor(1, thread_name_prefix="worker")
@@ -233,7 +243,12 @@ def _assemble(
     corrupt = None
     if work is not None and isinstance(tamper, CorruptsRounds):
         corrupt = partial(tamper.corrupt, work=work, genesis=genesis)
-    engines = assemble(genesis, start, signer, verify, vectors, partials, faults.scores, sign_batch, tamper, corrupt)
+    gate: Gate = OPEN
+    if genesis.is_upgrade or stores.earlier_sums:
+        gate = UpgradeGate(genesis, resumed.worker.model_step, stores.earlier_sums, stores.round_log, home.path)
+    engines = assemble(
+        genesis, start, signer, verify, vectors, partials, faults.scores, sign_batch, tamper, corrupt, gate
+    )
     if config.record and tamper is None:
         from p2pnode.node.runtime.recording import record
 

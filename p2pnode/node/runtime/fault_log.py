@@ -19,6 +19,7 @@ from p2pnode.monitoring.log import Log
 from p2pnode.network.codec import decode_evidence, encode_evidence
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.assembly import bans_max
+from p2pnode.node.membership.decisions import replaced_networks
 from p2pnode.node.membership.equivocators import describe_proof, stored_proofs
 from p2pnode.outputs.status import FaultJson, ProofJson
 from p2pnode.protocols.effects import ReportFault
@@ -44,6 +45,8 @@ class FaultLog:
         self._genesis = genesis
         self._log = log
         self._own_name = config.name
+        self._networks = [one.network for one in (genesis, *replaced_networks(home, genesis))]
+        """An upgrade keeps the members, so it keeps the proofs and bans too."""
         self.faults: Counter[tuple[PeerId, Fault]] = Counter()
         self.proofs = self._load_proofs(verify)
         self._stored = stored_proofs(home, genesis)
@@ -111,7 +114,7 @@ class FaultLog:
             except WireError as error:
                 self._log.warning("evidence discarded", file=path.name, reason=str(error))
                 continue
-            if proof.accused == peer and proof.holds(self._genesis.network, verify):
+            if proof.accused == peer and any(proof.holds(network, verify) for network in self._networks):
                 proofs[peer] = proof
             else:
                 self._log.warning("evidence discarded", file=path.name, reason="it proves nothing here")
@@ -130,7 +133,7 @@ class FaultLog:
             self._log.warning("peer scores discarded", reason=error.strerror)
             return scores
         CONDUCT.refuse_newer_mark(saved, self._home.peer_scores)
-        if not scores.restore(saved, self._genesis.network, time.monotonic(), time.time()):
+        if not any(scores.restore(saved, network, time.monotonic(), time.time()) for network in self._networks):
             self._log.warning("peer scores discarded", reason="damaged, or of another network")
         return scores
 

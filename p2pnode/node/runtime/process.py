@@ -26,6 +26,7 @@ from p2pnode.node.assembly import ByzantineWrapper
 from p2pnode.node.endings.attempt import Attempt, is_failure
 from p2pnode.node.endings.final_state import needs_model
 from p2pnode.node.endings.record import read_record
+from p2pnode.node.membership.upgrade import ended_outdated
 from p2pnode.node.runtime.build import TaskTransform, build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.stop_signals import StopSignals
@@ -111,14 +112,20 @@ def run_node(
             _conclude_set(home, log)
             if not (stay and read_record(home).has_result):
                 return worst
-            from p2pnode.node.endings.serving import serve  # Only a node that stays loads it.
-
-            signals.watch(None)
-            gc.unfreeze()
-            gc.collect()
-            served = config.model_copy(update={"admin": admin or config.admin})
-            if not serve(home, served, log(), options.ask, signals, stays=True):
+            if not _serve(home, config, options, signals):
                 return worst
+
+
+def _serve(home: Home, config: NodeConfig, options: _Options, signals: StopSignals) -> bool:
+    """Serves the home's finished run without its task. Returns whether the task is needed again."""
+    from p2pnode.node.endings.serving import serve  # A node that only trains never loads it.
+
+    signals.watch(None)
+    gc.unfreeze()
+    gc.collect()
+    log = open_log(home.log, config.name, options.console, options.shown, dict, config.log_bytes_max)
+    served = config.model_copy(update={"admin": options.admin or config.admin})
+    return serve(home, served, log, options.ask, signals, stays=options.stay)
 
 
 def _take_runs(home: Home, config: NodeConfig, options: _Options, signals: StopSignals) -> int:
@@ -129,6 +136,13 @@ def _take_runs(home: Home, config: NodeConfig, options: _Options, signals: StopS
             gc.unfreeze()  # The node of the previous run is garbage now.
         elif options.stay and _has_ended_well(home):
             break
+        if ended_outdated(home):
+            if not options.stay:
+                _serve(home, config, options, signals)
+            worst = worst or (EXIT_FAILED if read_record(home).state == "failed" else EXIT_GOOD)
+            if signals.received or not ended_outdated(home):
+                break
+            continue
         with Attempt(home) as attempt:
             while (code := _run_in_network(home, config, options, signals, attempt)) is None:
                 gc.unfreeze()

@@ -135,13 +135,19 @@ class Certificate(Settings):
         return networks
 
     def _way(self, genesis: Genesis, end: str) -> list[Genesis]:
-        """Returns this network and those into which the certificate's decisions changed it, up to the hash `end`."""
+        """Returns this network and those into which the certificate's decisions changed it, up to the hash `end`.
+
+        An upgrade needs no decision, since it follows from the genesis alone.
+        """
         networks = [genesis]
         while (network := genesis.network.hex()) != end:
+            if network not in self.changes and genesis.is_outdated:
+                networks.append(genesis := genesis.upgraded())
+                continue
             if network not in self.changes:
                 raise NotCertified(
                     f"the certificate is of network {network_name(end)}, and shows no way there from "
-                    f"{network_name(network)}",
+                    f"{network_name(networks[0].network)}",
                     remedy="name the genesis with which the model's network finished. A home has that of an earlier "
                     "run in runs/N/genesis.json",
                     code="certificate.other-network",

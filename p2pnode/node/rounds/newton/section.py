@@ -49,6 +49,10 @@ class NewtonSection(UpdateSection):
     def restore(self, saved: Arrays, position: Slot, *, same_network: bool) -> None:
         if same_network:
             return
+        if _FIT not in saved:  # An upgrade has dropped the method's state.
+            if position.step:
+                self._fit.restart(saved[MODEL])
+            return
         steps, has_others = self._run.genesis.training.steps, not np.array_equal(saved[_MEMBERS], self._members)
         is_longer = int.from_bytes(saved[_STEPS].tobytes(), "little") < steps
         self._fit.state[:], self._run.converged_after[:] = saved[_FIT], saved[_ROUNDS].view("<i8")

@@ -9,6 +9,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.log import OPENED, Log
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.decisions import latest_genesis
+from p2pnode.node.membership.upgrade import upgrade
 from p2pnode.protocols.header import PeerId
 from p2pnode.storage.homes.run_changes import take_up
 
@@ -42,6 +43,8 @@ def admit_member(home: Home, config: NodeConfig, log: Log, ask: PassphrasePrompt
 def open_run(home: Home, config: NodeConfig, log: Log) -> Genesis:
     """Make the run of the home's genesis the present one. Returns the genesis of its last network.
 
+    An unfinished run of an earlier release is upgraded here.
+
     Call it before reading the home's initial weights or checkpoint, which may be those of another run until then.
 
     Raises:
@@ -58,6 +61,7 @@ def open_run(home: Home, config: NodeConfig, log: Log) -> Genesis:
 
     pass_gate(genesis)
     take_up(home, genesis, lambda text: log.warning("files kept", reason=text))
-    if (latest := latest_genesis(home, genesis)).network != genesis.network:  # as after a crash during a change
+    latest = upgrade(home, latest_genesis(home, genesis), log)
+    if latest.network != genesis.network:
         pass_gate(latest)
     return latest

@@ -25,6 +25,7 @@ class Stores:
         kept: what that log held when the node started.
         used_steps: for each network, the first step of which the node has sent nothing, and saved nothing to send.
         unusable: reports a damaged file.
+        earlier_sums: as for `UpgradeGate`.
     """
 
     outbox: Outbox
@@ -33,6 +34,7 @@ class Stores:
     signer: DurableSigner
     used_steps: dict[bytes, int]
     unusable: Unusable
+    earlier_sums: dict[int, list[str]] | None
 
     def checkpoint(self, member: AdmittedMember) -> Checkpoint | None:
         """Reads the checkpoint of this network or of one that it continues. Returns None if there is no usable one."""
@@ -51,11 +53,16 @@ def open_stores(member: AdmittedMember) -> Stores:
     unusable = _UnusableFiles(home, member.log)
     # The vectors that a killed process left are durable before the signer gives up the reservation of their steps.
     outbox = Outbox(home.outbox, network, unusable, 1 + member.genesis.resolved_recipe.retained_steps)
+    sums = None
+    if member.genesis.recipe.secure_aggregation and member.genesis.training.privacy is None:
+        from p2pnode.node.rounds.masked.earlier_sums import earlier_sums  # Other networks never load the masks.
+
+        sums = earlier_sums(home, member.genesis)
     round_log = RoundLog(home.rounds, network, unusable)
     kept = recover(round_log)
     signer = DurableSigner(member.key, home.journal, network, paused_networks(home))
     kept = replace(kept, unsigned=signer.unsigned_steps.get(network, 0))
-    return Stores(outbox, round_log, kept, signer, _used_steps(signer, outbox, kept, network), unusable)
+    return Stores(outbox, round_log, kept, signer, _used_steps(signer, outbox, kept, network), unusable, sums)
 
 
 def _used_steps(signer: DurableSigner, outbox: Outbox, kept: Kept, network: bytes) -> dict[bytes, int]:

@@ -1,0 +1,59 @@
+"""Remembers whose masked updates a run may have summed before an upgrade; see `p2pnode.node.rounds.upgrade_gate`.
+
+A sum is opened only after its round is decided. A quorum has then committed to its members, and has stored that vote.
+The log of rounds drops the votes of an earlier network when the node starts, so the members are copied before.
+"""
+
+from contextlib import suppress
+
+from pydantic import TypeAdapter, ValidationError
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.home import Home
+from p2pnode.errors import ConfigError, WireError
+from p2pnode.legacy.formats import Format
+from p2pnode.network.codec import decode_kept
+from p2pnode.node.membership.decisions import ended_networks
+from p2pnode.node.rounds.payloads import VOTES
+from p2pnode.protocols.ballots import Votes
+from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.storage.homes.home_files import write
+from p2pnode.storage.homes.run_files import about
+from p2pnode.storage.round_log import read_records
+from p2pnode.system.json_text import dump_json
+
+SUMS = Format("sums")
+
+_BY_STEP = TypeAdapter(dict[int, list[str]])
+
+
+def earlier_sums(home: Home, genesis: Genesis) -> dict[int, list[str]]:
+    """Returns the names of the members in each round that may have been summed before an upgrade, by step.
+
+    Call it before the log of rounds is recovered. It is safe to repeat the call, also after a crash.
+
+    Raises:
+        ConfigError: if the stored record is damaged.
+        DiskError: if the disk fails.
+    """
+    path = home.changes / "sums.json"
+    try:
+        stored = _BY_STEP.validate_python(SUMS.content(about(path), path).get("rounds") if path.exists() else {})
+    except ValidationError as error:
+        raise ConfigError(f"{path}: damaged", remedy="copy it from another site", code="run.damaged-sums") from error
+    if not genesis.is_upgrade:
+        return stored
+    sums, ended = dict(stored), {one.network.hex(): one for one in ended_networks(home)}
+    for network, record in read_records(home.rounds, VOTES):
+        if network == genesis.network.hex() or record.slot.exchange != TRAINING:
+            continue
+        with suppress(WireError):
+            votes = decode_kept(record.data.tobytes())
+            if isinstance(votes, Votes) and (chosen := votes.decision or votes.lock) is not None:
+                members = ended.get(network, genesis).members
+                sums[record.slot.step] = [members[origin].name for origin in chosen.change.origins]
+    if sums != stored:
+        write(
+            home, path, dump_json({"version": SUMS.version, "rounds": {str(step): sums[step] for step in sums}}) + "\n"
+        )
+    return sums

@@ -1,0 +1,77 @@
+"""Sets a member's conditions on the rounds of an upgraded run, so that it loses no work and reveals no update.
+
+* The run goes on from a state that is little older than the member's own. Otherwise a Byzantine member could vouch for
+  the state of a site that has upgraded early, and undo all rounds since.
+* A masked round that is computed again sums the same members as before. Otherwise the difference of the two sums would
+  reveal an update.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.node.rounds.payloads import Records
+from p2pnode.node.rounds.sections.handover import StateClaim, latest_attested
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds.gate import Objection
+from p2pnode.protocols.rounds.plan import OPENING, TRAINING
+from p2pnode.storage.round_log import Forgotten
+
+REPEATED_ROUNDS_MAX = 16
+"""The most rounds that a member agrees to compute again. After a crash, a peer's checkpoint may be that much older."""
+
+
+class UpgradeGate:
+    """The `Gate` of a member whose run an earlier release has begun.
+
+    Args:
+        step: the step of the member's checkpoint.
+        summed: the members whose masked updates may have been summed before the upgrade, by step. It is None if the
+            network has no masks, or if its noise protects each sum.
+        log: has the payloads of the present round.
+        home: the member's home, for messages.
+    """
+
+    def __init__(
+        self, genesis: Genesis, step: int, summed: Mapping[int, Sequence[str]] | None, log: Records, home: Path
+    ) -> None:
+        self._genesis, self._summed, self._log = genesis, summed or {}, log
+        self._names = [member.name for member in genesis.members]
+        self._claims: dict[Digest, StateClaim] = {}
+        self._earliest = step
+        while self._earliest > step - REPEATED_ROUNDS_MAX and (summed is None or self._earliest - 1 in summed):
+            self._earliest -= 1
+        self._otherwise = (
+            f"one site runs `p2pnode export {home} model.safetensors` and `p2pnode next propose {home} --start "
+            "model.safetensors`, which goes on from that model in a new run"
+        )
+
+    def admits(self, slot: Slot, origin: PeerId) -> bool:
+        summed = self._summed.get(slot.step) if slot.exchange == TRAINING else None
+        return summed is None or self._names[origin] in summed
+
+    def objection(self, slot: Slot, updates: Mapping[PeerId, Digest]) -> Objection | None:
+        if slot.exchange == OPENING:
+            return self._to_handover(slot, updates) if self._genesis.is_upgrade else None
+        summed = self._summed.get(slot.step) if slot.exchange == TRAINING else None
+        if summed is None or set(summed) == {self._names[origin] for origin in updates}:
+            return None
+        return Objection(
+            f"before the upgrade, round {slot.step + 1} has summed the masked updates of {', '.join(summed)}. A sum of "
+            f"other sites would reveal an update. Remedy: upgrade and start these sites. Or else {self._otherwise}"
+        )
+
+    def _to_handover(self, slot: Slot, updates: Mapping[PeerId, Digest]) -> Objection | None:
+        for digest in set(updates.values()) - self._claims.keys():
+            with suppress(Forgotten):  # It has not arrived yet.
+                self._claims[digest] = StateClaim.in_payload(self._log.read(slot, digest))
+        claims = {self._names[one]: self._claims[digest] for one, digest in updates.items() if digest in self._claims}
+        chosen = latest_attested(claims.values(), self._genesis.f, self._genesis.first_step)
+        if chosen is not None and chosen.position.step >= self._earliest:
+            return None
+        stopped = ", ".join(f"{name} after round {claim.position.step}" for name, claim in sorted(claims.items()))
+        cause = f"the run goes on once {self._genesis.f + 1} sites hold the same recent model. They stopped: {stopped}"
+        if len(claims) < len(self._names):
+            return Objection(f"{cause}. Remedy: upgrade and start the other sites. Or else {self._otherwise}")
+        return Objection(f"{cause}. Remedy: {self._otherwise}", is_final=chosen is None)
