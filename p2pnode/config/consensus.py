@@ -25,9 +25,6 @@ PRE_AGGREGATIONS = ("arc", "nnm", "clip")
 PATIENCE_S, GROWN_PATIENCE_S = 5.0, 600.0
 """How long a short and a long round wait for the last f members by default. A new genesis states the second."""
 
-UNSTATED_RULE = "huber-mean"
-"""The rule of a genesis that names none. A new genesis names the recipe's default."""
-
 PATIENCE_MAX_S = 86400.0
 
 MOMENTUM_STEPS_MIN = 5
