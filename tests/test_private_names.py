@@ -235,21 +235,14 @@ def test_type_of_signal_handlers_is_only_for_mypy():
     assert "_HANDLER" in definitions(relevant_nodes(stubs.read_bytes()))
 
 
-@asserts("_get_source")
-def test_sheet_gives_its_xml():
-    book, file = openpyxl.Workbook(), io.BytesIO()
-    book.active["A1"] = "=1+1"
-    book.save(file)
-    with openpyxl.load_workbook(file, read_only=True).active._get_source() as source:
-        assert b"<f>1+1</f>" in source.read()
-
-
-@asserts("_read_only", "_sheets")
-def test_workbook_lists_read_only_sheets_which_find_their_size_in_one_method():
-    openpyxl.Workbook().save(file := io.BytesIO())
-    with patch("openpyxl.worksheet._read_only.ReadOnlyWorksheet._get_size"):
-        book = openpyxl.load_workbook(file, read_only=True)
-    assert [sheet.max_row for sheet in book._sheets] == [None]
+@asserts("_reader")
+def test_parser_of_sheets_yields_what_its_method_makes_of_each_cell():
+    cells = '<sheetData><row r="3"><c r="B3"/></row></sheetData><mergeCells><mergeCell ref="A1:A2"/></mergeCells>'
+    markup = f'<worksheet xmlns="{openpyxl.xml.constants.SHEET_MAIN_NS}">{cells}</worksheet>'
+    parser = openpyxl.worksheet._reader.WorkSheetParser(io.BytesIO(markup.encode()), [])
+    with patch.object(parser, "parse_cell", lambda element: element.get("r")):
+        assert list(parser.parse()) == [(3, ["B3"])]
+    assert [one.ref for one in parser.merged_cells.mergeCell] == ["A1:A2"]
 
 
 @asserts("_DummyThread")

@@ -16,7 +16,7 @@ from p2pnode.config.data_schema import CLASSES_MAX, COLUMNS_MAX, LABEL_MAX, Colu
 from p2pnode.sitedata import schema_file
 from p2pnode.sitedata.schema_file import SCHEMA_BYTES_MAX, bytes_of, load_schema, schema_text
 from p2pnode.sitedata.tables import rows
-from p2pnode.sitedata.tables.reading import cells, files, lazy_workbook, workbooks
+from p2pnode.sitedata.tables.reading import cells, text_files, workbooks
 from p2pnode.sitedata.tables.reading.files import read_cells
 from p2pnode.sitedata.tables.schema import column_inference, identifiers, inference
 from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
@@ -43,7 +43,7 @@ def test_manual_states_the_limits_of_the_code():
         "cells of a workbook": cells.WORKBOOK_CELLS_MAX,
         "rows times inputs of the model": cells.INPUTS_MAX,
         "rows up to the header": cells.HEAD_ROWS,
-        "bytes up to the end of the header": files.HEAD_BYTES,
+        "bytes up to the end of the header": text_files.HEAD_BYTES,
         "characters of a column's name": LABEL_MAX,
         "categories of an inferred column": inference.CATEGORIES_MAX,
         "categories of any column": CLASSES_MAX,
@@ -63,7 +63,7 @@ def test_wide_text_file_is_refused_by_its_width_wherever_the_target_is(tmp_path,
 @pytest.mark.parametrize("at", [0, 70, 99])
 @pytest.mark.parametrize("cell", ["z" * 150_000, "z, z\n" * 30_000 + "z"], ids=["word", "lines"])
 def test_cell_of_any_length_is_read(tmp_path, monkeypatch, at, cell):
-    monkeypatch.setattr(files, "_BLOCK_BYTES", 1000)
+    monkeypatch.setattr(text_files, "_BLOCK_BYTES", 1000)
     notes, usual_limit = ["a"] * at + [cell] + ["a"] * (99 - at), csv.field_size_limit()
     pd.DataFrame({"x": 1, "note": notes, "y": 0}).to_csv(tmp_path / "a", index=False)
     assert read_cells(tmp_path / "a", ["y"]).column("note").to_pylist() == notes
@@ -71,7 +71,7 @@ def test_cell_of_any_length_is_read(tmp_path, monkeypatch, at, cell):
 
 
 def test_unclosed_quote_in_a_long_file_is_not_called_damage(tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "_BLOCK_BYTES", 1000)
+    monkeypatch.setattr(text_files, "_BLOCK_BYTES", 1000)
     (tmp_path / "a").write_text('x,note,y\n1,a,0\n1,"a,0\n' + "1,a,0\n" * 1000)
     with raises("table.wrong-cell-count", match="row 3"):
         read_cells(tmp_path / "a", ["y"])
@@ -79,7 +79,7 @@ def test_unclosed_quote_in_a_long_file_is_not_called_damage(tmp_path, monkeypatc
 
 @pytest.mark.parametrize(("wanted", "code"), [("x", "table.too-large"), ("y", "table.no-header")])
 def test_header_that_ends_too_late_is_refused_by_that_limit(tmp_path, monkeypatch, wanted, code):
-    monkeypatch.setattr(files, "HEAD_BYTES", 100)
+    monkeypatch.setattr(text_files, "HEAD_BYTES", 100)
     (tmp_path / "a").write_text(f"x,{'long' * 50},y\n1,2,0\n")
     with raises(code, match="row 1 ends beyond the first 100 bytes"):
         read_cells(tmp_path / "a", [wanted])
@@ -90,9 +90,9 @@ def test_limit_of_cells_counts_rows_and_not_lines(tmp_path, monkeypatch, seed):
     rng = np.random.default_rng(seed)
     notes = rng.choice(["a", '5" wide', '"a\nb\nc"', '"say ""a""\n"', '""'], (12, 2))
     (tmp_path / "a").write_text("p,x,q\n" + "\n".join(f"{p},1,{q}" for p, q in notes) + "\n" * (seed % 2))
-    monkeypatch.setattr(files, "CELLS_MAX", 36)
+    monkeypatch.setattr(text_files, "CELLS_MAX", 36)
     assert len(read_cells(tmp_path / "a", ["x"]).rows) == 12
-    monkeypatch.setattr(files, "CELLS_MAX", 35)
+    monkeypatch.setattr(text_files, "CELLS_MAX", 35)
     with raises("table.too-large", match="36 cells"):
         read_cells(tmp_path / "a", ["x"])
 
@@ -148,11 +148,11 @@ def test_workbook_is_judged_by_its_cells_before_they_are_parsed(tmp_path, monkey
     monkeypatch.setattr(workbooks, "WORKBOOK_CELLS_MAX", 1000)
     assert read_cells(path, ["y"]).column("name").to_pylist() == [f"text {row}" for row in range(499)]
     monkeypatch.setattr(workbooks, "WORKBOOK_CELLS_MAX", 999)
-    parsed = count_calls(monkeypatch, workbooks, "_cell_text")
-    texts = count_calls(monkeypatch, lazy_workbook.Text, "from_tree")
+    parsed = count_calls(monkeypatch, workbooks._Sheet, "parse_cell")
+    texts = count_calls(monkeypatch, workbooks.Text, "from_tree")
     with raises("table.too-large", match="1,000 cells in a workbook"):
         read_cells(path, ["y"])
-    assert max(len(parsed), len(texts)) <= 2 * cells.HEAD_ROWS
+    assert max(len(parsed), len(texts)) <= 2 * (cells.HEAD_ROWS + 1)
 
 
 def test_large_sheet_beside_the_table_does_not_count(tmp_path, monkeypatch):

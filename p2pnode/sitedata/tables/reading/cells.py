@@ -36,6 +36,7 @@ INPUTS_MAX = 250_000_000
 HEAD_ROWS = 50
 """The search for a table's header looks at this many rows from the top of the file."""
 
+SAVE_AGAIN = "save the table as CSV, xlsx or Parquet, without a password or compression"
 _SMALLER = "keep fewer rows or columns, or train by p2pnode.fit on a data set that reads in parts"
 NUMBER = re.compile(r"\s*[-+]?[0-9.,]+\s*")
 
@@ -59,8 +60,9 @@ class Cells:
         columns: an Arrow array for each column. It holds trimmed text, or float64 if the file stores floating-point or
             decimal numbers as such.
         rows: the number that each data row has in the file, counted from 1.
-        delimiter: the character between the cells of a text file. It is empty for other formats.
+        reading: how the file was read: its encoding and delimiter, or its sheet, and the rows above the data.
         notes: messages that tell the table's owner what the reader skipped or assumed.
+        remarks: the numbers of the rows that the parser skipped as remarks.
         faults: an error for each column whose cells would be read wrongly, by the column's `name_key`. It is raised
             only if the column is used.
         opaque: a description of the content of each column that holds neither numbers nor text, by the column's
@@ -71,8 +73,9 @@ class Cells:
     names: Sequence[str]
     columns: Sequence[Any]
     rows: NDArray[np.int64]
-    delimiter: str = ""
+    reading: Mapping[str, str | int] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
+    remarks: Sequence[int] = ()
     faults: Mapping[str, ConfigError] = field(default_factory=dict)
     opaque: Mapping[str, str] = field(default_factory=dict)
 
@@ -140,30 +143,21 @@ class Cells:
         return f"{self.path}, row {self.rows[index]}, column {name!r}: {value!r}"
 
 
-def damaged(path: Path, error: Exception) -> ConfigError:
-    """Returns the error that reports a corrupt table file. It quotes the start of the reading library's `error`."""
-    return ConfigError(
-        f"{path}: damaged ({tidy(str(error)[:200])})",
-        remedy="save it again as CSV, xlsx or Parquet",
-        code="table.damaged",
-    )
+def unreadable(path: Path, error: Exception) -> ConfigError:
+    """Returns the error for a file that a library cannot read. It quotes the start of the library's `error`."""
+    cause = f"{path}: damaged, or in a format that p2pnode cannot read ({tidy(str(error)[:200])})"
+    return ConfigError(cause, remedy=SAVE_AGAIN, code="table.damaged")
 
 
-def unsupported(path: Path, what: str) -> ConfigError:
-    """Returns the error that reports a file format or feature that p2pnode cannot read, which `what` describes."""
-    return ConfigError(
-        f"{path}: p2pnode cannot read {what}",
-        remedy="save the table as plain CSV, xlsx or Parquet",
-        code="table.unsupported-format",
-    )
+def no_rows(path: Path) -> ConfigError:
+    return ConfigError(f"{path}: no rows of data", remedy="name a table with a header and data", code="table.no-rows")
 
 
-def require_at_most(path: Path, count: int, limit: int, unit: str) -> None:
+def require_at_most(path: Path, count: int, limit: int, unit: str, remedy: str = _SMALLER) -> None:
     """Raises `ConfigError` if a table has more than `limit` of a `unit`, such as bytes, columns or cells."""
     if count > limit:
-        raise ConfigError(
-            f"{path}: at least {count:,} {unit}; the limit is {limit:,}", remedy=_SMALLER, code="table.too-large"
-        )
+        cause = f"{path}: at least {count:,} {unit}; the limit is {limit:,}"
+        raise ConfigError(cause, remedy=remedy, code="table.too-large")
 
 
 def require_few_inputs(cells: Cells, columns: Sequence[Column]) -> None:
@@ -213,9 +207,7 @@ class HeaderSearch:
         """
         scores = [self.score(row) for row in head]
         if not any(filled for _, filled in scores):
-            raise ConfigError(
-                f"{self._path}: no rows", remedy="name a table with a header and data", code="table.no-rows"
-            )
+            raise no_rows(self._path)
         best = scores.index(max(scores))
         if scores[best][0]:
             # A header has no name above an index column, and so one filled cell less than a data row. It must still win
@@ -268,6 +260,14 @@ def usual_width(rows: Sequence[Sequence[str]]) -> int:
     """
     widths = Counter(len(row) for row in rows if len(row) > 1)
     return max(widths, key=widths.__getitem__, default=1)
+
+
+def is_remark(text: str) -> bool:
+    """Returns whether the only text in a row looks like a remark, and not like a value or a row with another delimiter.
+
+    A remark begins with "#" or contains a space, and has no comma, semicolon, tab or bar more than once.
+    """
+    return (text.startswith("#") or " " in text) and max(map(text.count, ",;\t|")) < 2
 
 
 def trimmed(column: pa.Array) -> pa.Array:

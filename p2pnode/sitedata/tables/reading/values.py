@@ -85,7 +85,7 @@ class Values:
 
     def __init__(self, cells: Cells, decimal: DecimalMark | None = None) -> None:
         self.cells = cells
-        self._decimal = decimal
+        self._decimal, self._delimiter = decimal, cells.reading.get("delimiter")
 
     def of(self, column: Column) -> NDArray[np.float64]:
         """Returns one number for each row of the file, by interpreting its cell as the schema's `column` prescribes.
@@ -164,7 +164,7 @@ class Values:
         likeliest = min(wrong, key=lambda mark: wrong[mark].sum())
         either = present & matching(texts, _EITHER)
         # The numbers of a workbook arrive with points, whichever mark the owner types in its texts.
-        has_types = not self.cells.delimiter
+        has_types = not self._delimiter
         decimal = likeliest if has_types and not either.any() else self._decimal or likeliest
         if wrong[decimal].any():
             raise self._no_number(
@@ -214,9 +214,9 @@ class Values:
         Raises:
             ConfigError: if the rest of the file does not settle the mark.
         """
-        if self._marks_in_use == ["comma"] or (self._marks_in_use == ["point"] and self.cells.delimiter):
+        if self._marks_in_use == ["comma"] or (self._marks_in_use == ["point"] and self._delimiter):
             return self._marks_in_use[0]
-        if not self._marks_in_use and self.cells.delimiter == "," and "." in self.cells.column(name)[index].as_py():
+        if not self._marks_in_use and self._delimiter == "," and "." in self.cells.column(name)[index].as_py():
             return "point"
         raise self._ambiguous(name, index)
 

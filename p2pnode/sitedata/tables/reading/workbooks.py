@@ -1,25 +1,29 @@
-"""Reads the cells of an xlsx workbook.
+"""Reads the cells of an xlsx workbook with openpyxl's parser of sheets.
 
-It also detects cells in which a spreadsheet program shows a value that the file does not store: merged cells, and
-formulas without a saved result.
+It avoids `openpyxl.load_workbook`, which refuses styles that spreadsheet programs accept, and can take a minute before
+it reads a cell. Its read-only mode also hides merged cells, and formulas without a saved result.
 """
 
 import io
-import re
 import warnings
 import zipfile
-from collections.abc import Iterator, Sequence
-from contextlib import closing
-from itertools import islice, zip_longest
+from collections.abc import Iterator
+from itertools import zip_longest
 from pathlib import Path
 from typing import IO, Any
-from xml.etree import ElementTree
+from xml.etree.ElementTree import Element
 
 import numpy as np
 import pyarrow as pa
-from openpyxl.utils import column_index_from_string
+from openpyxl.cell.text import Text
+from openpyxl.reader.excel import ExcelReader
+from openpyxl.styles.numbers import BUILTIN_FORMATS, is_date_format, is_timedelta_format
+from openpyxl.utils import get_column_letter
+from openpyxl.worksheet._reader import FORMULA_TAG, VALUE_TAG, WorkSheetParser
+from openpyxl.xml.constants import ARC_STYLE, SHARED_STRINGS, SHEET_MAIN_NS
+from openpyxl.xml.functions import fromstring, iterparse
 
-from p2pnode.config.data_schema import COLUMNS_MAX, name_key, tidy
+from p2pnode.config.data_schema import COLUMNS_MAX, name_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.tables.reading.cells import (
     BYTES_MAX,
@@ -28,220 +32,172 @@ from p2pnode.sitedata.tables.reading.cells import (
     WORKBOOK_CELLS_MAX,
     Cells,
     HeaderSearch,
-    damaged,
     require_at_most,
     trimmed,
-    unsupported,
+    unreadable,
 )
-from p2pnode.sitedata.tables.reading.lazy_workbook import open_workbook
 from p2pnode.sitedata.wording import listed
 
-_STRICT = {
-    b"http://purl.oclc.org/ooxml/spreadsheetml/main": b"http://schemas.openxmlformats.org/spreadsheetml/2006/main",
-    b"http://purl.oclc.org/ooxml/officeDocument/": b"http://schemas.openxmlformats.org/officeDocument/2006/",
-}
-"""This table maps the XML namespaces of the format Strict Open XML to those of an ordinary xlsx workbook."""
-
-_MERGED = re.compile(rb"""mergeCell\s+ref=["'](([A-Z]{1,3})([0-9]{1,7}):([A-Z]{1,3})([0-9]{1,7}))["']""")
-_FORMULA = re.compile(
-    rb"<(?:\w+:)?c\b([^<>]*)>\s*<(?:\w+:)?f\b[^<>]*(?:/>|(?<!/)>[^<]*</[\w:]+>)\s*"
-    rb"(<(?:\w+:)?v\s*/>|<(?:\w+:)?v></[\w:]+>)?\s*</(?:\w+:)?c>"
-)
-"""This pattern matches the XML of a cell that has a formula, but whose saved result is empty or absent."""
+_STRICT = b"http://purl.oclc.org/ooxml/"
 
 
 def read_workbook(path: Path, search: HeaderSearch) -> Cells:
     """Reads the table in an xlsx workbook, from the visible sheet that has the most of the wanted column names.
 
     Raises:
-        ConfigError: if the workbook is damaged, unsupported or too large, or if its sheet or header cannot be
-            identified.
+        ConfigError: if the workbook is damaged or too large, or if its sheet or header cannot be identified.
     """
     try:
-        with zipfile.ZipFile(path) as archive:
-            _require_workbook(path, archive)
-            try:
-                with _plain_copy(archive) if _is_strict(archive) else path.open("rb") as file:
-                    rows, markup = _table_sheet(path, file, search)
-            except ConfigError:
-                raise
-            except Exception:
-                # openpyxl refuses some styles and properties that spreadsheet programs accept.
-                rows, markup = _table_sheet(path, _plain_copy(archive), search)
+        # openpyxl warns of extensions, which a table does not need.
+        with path.open("rb") as file, warnings.catch_warnings(action="ignore"):
+            title, sheet = _Workbook(path, file).table(search)
+            rows = sheet.rows()
     except ConfigError:
         raise
-    except (TypeError, AttributeError, NotImplementedError) as error:
-        raise unsupported(path, f"a part of this workbook ({tidy(str(error)[:200])})") from error
     except Exception as error:  # openpyxl passes on whatever its zip and XML readers raise
-        raise damaged(path, error) from error
+        raise unreadable(path, error) from error
     width = max(map(len, rows), default=0)
-    names, skipped = search.find([row + [""] * (width - len(row)) for row in rows[:HEAD_ROWS]])
+    names, above = search.find([row + [""] * (width - len(row)) for row in rows[:HEAD_ROWS]])
     faults: dict[str, ConfigError] = {}
-    for places, fault in _hidden_values(markup, skipped):
+    for places, fault in sheet.hidden_values(above):
         for name in names[places]:
             faults.setdefault(name_key(name), fault)
-    columns = [trimmed(pa.array(cells[skipped:], pa.string())) for cells in zip_longest(*rows, fillvalue="")]
-    return Cells(path, names, columns, np.arange(skipped, len(rows)) + 1, faults=faults)
+    columns = [trimmed(pa.array(cells[above:], pa.string())) for cells in zip_longest(*rows, fillvalue="")]
+    reading = {"sheet": title, "rows above the data": above}
+    return Cells(path, names, columns, np.arange(above, len(rows)) + 1, reading, faults=faults)
 
 
-def _require_workbook(path: Path, archive: zipfile.ZipFile) -> None:
-    """Raises `ConfigError` if the zip archive is too large after decompression, or is not an xlsx workbook."""
-    require_at_most(path, sum(part.file_size for part in archive.infolist()), BYTES_MAX, "unpacked bytes")
-    if not any(re.search(r"(?i)workbook\w*\.xml$", name) for name in archive.namelist()):
-        raise unsupported(path, "an archive that is no xlsx workbook, such as zip, ods or xlsb")
+def _require_small(path: Path, rows: int, width: int) -> None:
+    require_at_most(path, width, COLUMNS_MAX, "columns")
+    remedy = f"save it as CSV or Parquet, which may have {CELLS_MAX:,} cells"
+    require_at_most(path, rows * width, WORKBOOK_CELLS_MAX, "cells in a workbook", remedy)
 
 
-def _is_strict(archive: zipfile.ZipFile) -> bool:
-    """Returns whether the workbook was saved in the format Strict Open XML."""
-    books = (archive.read(name) for name in archive.namelist() if name.endswith("workbook.xml"))
-    return any(namespace in book for book in books for namespace in _STRICT)
+class _Workbook:
+    """Opens the parts of a workbook that its cells need."""
+
+    def __init__(self, path: Path, file: IO[bytes]) -> None:
+        self._path, reader = path, ExcelReader(file, keep_links=False)
+        require_at_most(path, sum(part.file_size for part in reader.archive.infolist()), BYTES_MAX, "unpacked bytes")
+        if any(_STRICT in reader.archive.read(name) for name in reader.valid_files if name.endswith("workbook.xml")):
+            reader.archive = _StrictArchive(file)
+        reader.read_manifest()
+        reader.read_workbook()
+        self._archive, self._epoch, self._texts = reader.archive, reader.wb.epoch, _SharedStrings(reader)
+        self._parts = {
+            sheet.name: link.target
+            for sheet, link in reader.parser.find_sheets()
+            if sheet.state == "visible" and "chartsheet" not in link.Type and link.target in reader.valid_files
+        }
+        # Only its number format distinguishes a date from a number.
+        styles = fromstring(self._archive.read(ARC_STYLE) if ARC_STYLE in reader.valid_files else "<none/>")
+        own = {int(one.get("numFmtId")): one.get("formatCode") for one in styles.iterfind("{*}numFmts/{*}numFmt")}
+        numbers = [int(style.get("numFmtId", 0)) for style in styles.iterfind("{*}cellXfs/{*}xf")]
+        codes = [own.get(number, BUILTIN_FORMATS.get(number)) for number in numbers]
+        self._dates = {style for style, code in enumerate(codes) if is_date_format(code)}
+        self._durations = {style for style in self._dates if is_timedelta_format(codes[style])}
+
+    def table(self, search: HeaderSearch) -> tuple[str, "_Sheet"]:
+        """Returns the title and the parser of the sheet that has the most wanted column names in one row."""
+        heads = {title: self._sheet(title).rows(HEAD_ROWS) for title in self._parts}
+        scores = {title: (search.matches(head), any(head)) for title, head in heads.items()}
+        title, *others = (title for title in scores if scores[title] == max(scores.values()))
+        if others and any(heads[title]):
+            cause = f"{self._path}: each of the sheets {listed([title, *others])} could be the table"
+            raise ConfigError(cause, remedy="hide or remove the others", code="table.ambiguous-sheet")
+        _require_small(self._path, self._count_rows(title), max(map(len, heads[title]), default=0))
+        return title, self._sheet(title)
+
+    def _sheet(self, title: str) -> "_Sheet":
+        source = self._archive.open(self._parts[title])
+        return _Sheet(self._path, source, self._texts, True, self._epoch, self._dates, self._durations)
+
+    def _count_rows(self, title: str) -> int:
+        """Counts a sheet's rows up to the last one with a value, a hundred times as fast as parsing them would.
+
+        The size that a sheet states may be absent or wrong, and it counts cells that only have a format.
+        """
+        markup: bytes = self._archive.read(self._parts[title])
+        end = markup.rfind(b"sheetData>")
+        closing = markup[markup.rfind(b"<", 0, end) : end]  # It is "</", followed by any prefix of the namespace.
+        last = max(markup.rfind(closing + name, 0, end) for name in (b"v>", b"is>"))
+        return 0 if min(end, last) < 0 else markup.count(closing + b"row>", 0, last) + 1
 
 
-def _table_sheet(path: Path, file: IO[bytes], search: HeaderSearch) -> tuple[list[list[str]], bytes]:
-    """Finds the visible sheet that holds the table, and returns its rows as texts together with its raw XML."""
-    with (
-        # openpyxl warns of styles and extensions, which a table does not need.
-        warnings.catch_warnings(action="ignore"),
-        closing(open_workbook(file)) as book,
-    ):
-        visible = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
-        sheet, head = _sheet_of_table(path, visible, search)
-        with sheet._get_source() as source:
-            markup = source.read()
-        _require_few_cells(path, _rows_to_last_value(markup) * max(map(len, head), default=0))
-        rows = list(_sheet_rows(path, sheet))
-    while rows and not rows[-1]:
-        rows.pop()
-    return rows, markup
+class _StrictArchive(zipfile.ZipFile):
+    """Presents a workbook in the format Strict Open XML with the ordinary namespaces, which alone openpyxl knows."""
+
+    def open(self, *given: Any, **named: Any) -> IO[bytes]:  # noqa: ANN401
+        part = super().open(*given, **named).read().replace(_STRICT + b"spreadsheetml/main", SHEET_MAIN_NS.encode())
+        usual = b"http://schemas.openxmlformats.org/officeDocument/2006/"
+        return io.BytesIO(part.replace(_STRICT + b"officeDocument/", usual))
 
 
-def _require_few_cells(path: Path, cells: int) -> None:
-    if cells > WORKBOOK_CELLS_MAX:
-        raise ConfigError(
-            f"{path}: at least {cells:,} cells in a workbook; the limit is {WORKBOOK_CELLS_MAX:,}",
-            remedy=f"save it as CSV or Parquet, which may have {CELLS_MAX:,} cells",
-            code="table.too-large",
-        )
+class _SharedStrings:
+    """Holds the texts to which cells refer by index, and parses them only as far as they are needed."""
+
+    def __init__(self, reader: ExcelReader) -> None:
+        part = reader.package.find(SHARED_STRINGS)
+        self._unread = iter(()) if part is None else iterparse(reader.archive.open(part.PartName.removeprefix("/")))
+        self._read: list[str] = []
+
+    def __getitem__(self, index: int) -> str:
+        while index >= len(self._read) and (event := next(self._unread, None)):
+            if (element := event[1]).tag == f"{{{SHEET_MAIN_NS}}}si":
+                self._read.append(Text.from_tree(element).content.replace("x005F_", ""))  # an escaped underscore
+                element.clear()
+        return self._read[index]
 
 
-def _rows_to_last_value(markup: bytes) -> int:
-    """Counts the rows in a sheet's XML up to the last one with a value, a hundred times as fast as parsing it would.
+class _Sheet(WorkSheetParser):  # type: ignore[misc]
+    """Parses one sheet, and remembers for each column the last row with a formula that has no saved result."""
 
-    The size that a sheet states is of no use here. It may be absent or wrong, and it counts cells that only have a
-    format.
-    """
-    end = markup.rfind(b"sheetData>")
-    closing_tag = markup[markup.rfind(b"<", 0, end) : end]  # It is "</", followed by any prefix of the namespace.
-    last = max(markup.rfind(closing_tag + name, 0, end) for name in (b"v>", b"is>"))
-    return 0 if min(end, last) < 0 else markup.count(closing_tag + b"row>", 0, last) + 1
+    def __init__(self, path: Path, *given: object) -> None:
+        super().__init__(*given)
+        self._path, self._formulas = path, dict[int, int]()
 
+    def parse_cell(self, element: Element) -> tuple[int, str]:
+        """Returns the cell's column, counted from 1, and its value as text.
 
-def _plain_copy(archive: zipfile.ZipFile) -> IO[bytes]:
-    """Returns a simplified copy of the workbook in memory, for files that openpyxl cannot read as they are.
-
-    The copy uses the ordinary XML namespaces, and has no document properties and no chart sheets. Its styles keep only
-    the number formats.
-    """
-    with zipfile.ZipFile(copy := io.BytesIO(), "w") as plain:
-        for name in dict.fromkeys(archive.namelist()):
-            if name.startswith("docProps/") or "chartsheets/" in name:
-                continue
-            part = archive.read(name)
-            for strict, usual in _STRICT.items():
-                part = part.replace(strict, usual)
-            plain.writestr(name, _number_formats(part) if name == "xl/styles.xml" else part)
-    return copy
-
-
-def _number_formats(styles: bytes) -> bytes:
-    """Returns the XML of a workbook's styles with everything but the number formats removed.
-
-    The number formats must stay, because only they distinguish dates from numbers.
-    """
-    root = ElementTree.fromstring(styles)
-    root[:] = [*root.findall("{*}numFmts"), *root.findall("{*}cellXfs")]
-    for style in root.iterfind("{*}cellXfs/*"):
-        number = style.get("numFmtId", "0")
-        style.clear()
-        style.set("numFmtId", number)
-    return bytes(ElementTree.tostring(root))
-
-
-def _hidden_values(markup: bytes, header: int) -> Iterator[tuple[slice, ConfigError]]:
-    """Finds the cells that show a value in a spreadsheet program but would be read as empty.
-
-    These are cells that are merged across rows, and formulas without a saved result. For each, the function yields the
-    positions of the affected columns, and an error with cause and remedy.
-
-    Args:
-        markup: the XML of the sheet.
-        header: the number of rows that precede the data. Cells in these rows are ignored.
-    """
-    for merged in _MERGED.finditer(markup):
-        cells, left, top, right, bottom = (part.decode() for part in merged.groups())
-        if header < int(top) < int(bottom):
-            places = slice(column_index_from_string(left) - 1, column_index_from_string(right))
-            cause = f"the cells {cells} are merged"
-            yield places, ConfigError(cause, remedy="give each row its value", code="table.merged-cells")
-    for formula in _FORMULA.finditer(markup):
+        A float with exactly three decimals gets a trailing 0. This distinguishes the number 1.234 from the typed text
+        "1.234", which may mean 1234.
+        """
+        cell = super().parse_cell(element)
+        if (value := cell["value"]) is not None:
+            text = str(value)
+            return cell["column"], text + "0" if isinstance(value, float) and text[-4:-3] == "." else text
         # A formula of the type "str" with an empty value has a result, which is the empty text.
-        if formula[2] and re.search(rb"""\bt=["']str""", formula[1]):
-            continue
-        if (at := re.search(rb"""\br=["'](([A-Z]{1,3})([0-9]{1,7}))""", formula[1])) is None:
-            yield slice(None), _no_result("a formula")
-        elif int(at[3]) > header:
-            number = column_index_from_string(at[2].decode())
-            yield slice(number - 1, number), _no_result(f"the formula in {at[1].decode()}")
+        if element.find(FORMULA_TAG) is not None and (element.get("t") != "str" or element.find(VALUE_TAG) is None):
+            self._formulas[cell["column"]] = cell["row"]
+        return cell["column"], ""
 
+    def rows(self, last: int | None = None) -> list[list[str]]:
+        """Returns the rows up to the number `last`, without the empty cells and rows at the ends."""
+        rows, width = list[list[str]](), 1
+        for number, cells in self.parse():
+            if last is not None and number > last:
+                break
+            texts = {column: text for column, text in cells if text}
+            width = max(width, max(texts, default=0))
+            # A sheet may end in a million empty rows that only have a format.
+            _require_small(self._path, number, width if texts else 1)
+            if texts:
+                rows += [[]] * (number - len(rows))
+                rows[number - 1] = [texts.get(column, "") for column in range(1, max(texts) + 1)]
+        return rows
 
-def _no_result(formula: str) -> ConfigError:
-    return ConfigError(
-        f"{formula} has no result",
-        remedy="open and save the file in a spreadsheet",
-        code="table.formula-without-result",
-    )
+    def hidden_values(self, above: int) -> Iterator[tuple[slice, ConfigError]]:
+        """Yields the columns in which a spreadsheet program shows a value that the file does not store, and the error.
 
-
-def _sheet_of_table(path: Path, sheets: Sequence[Any], search: HeaderSearch) -> tuple[Any, list[list[str]]]:
-    """Returns the sheet that has the most wanted column names in one row, together with its first rows.
-
-    Raises:
-        ConfigError: if sheets with content tie.
-    """
-    heads = [list(islice(_sheet_rows(path, sheet), HEAD_ROWS)) for sheet in sheets]
-    scores = [(search.matches(head), any(head)) for head in heads]
-    best = [sheet for sheet, score in zip(sheets, scores, strict=True) if score == max(scores)]
-    if len(best) > 1 and max(scores)[1]:
-        titles = listed([sheet.title for sheet in best])
-        raise ConfigError(
-            f"{path}: each of the sheets {titles} could be the table",
-            remedy="hide or remove the others",
-            code="table.ambiguous-sheet",
-        )
-    return best[0], heads[scores.index(max(scores))]
-
-
-def _sheet_rows(path: Path, sheet: Any) -> Iterator[list[str]]:  # noqa: ANN401
-    """Yields each row of the sheet as texts, without its trailing empty cells. Raises `ConfigError` if the sheet is too
-    large.
-    """
-    width = 1
-    for number, values in enumerate(sheet.iter_rows(values_only=True), 1):
-        row = [_cell_text(value) for value in values]
-        while row and not row[-1]:
-            row.pop()
-        width = max(width, len(row))
-        require_at_most(path, width, COLUMNS_MAX, "columns")
-        # A sheet may end in a million empty rows that only have a format.
-        _require_few_cells(path, number * width if row else number)
-        yield row
-
-
-def _cell_text(value: object) -> str:
-    """Returns the value of a workbook's cell as text, and the empty text for an empty cell.
-
-    A float with exactly three decimals gets a trailing 0. This distinguishes the number 1.234 from the typed text
-    "1.234", which may mean 1234.
-    """
-    text = "" if value is None else str(value)
-    return text + "0" if isinstance(value, float) and re.search(r"\.[0-9]{3}$", text) else text
+        Args:
+            above: the number of rows that precede the data. Cells in these rows are ignored.
+        """
+        for cells in self.merged_cells.mergeCell if self.merged_cells else ():
+            if above < cells.min_row < cells.max_row:
+                cause, places = f"the cells {cells.ref} are merged", slice(cells.min_col - 1, cells.max_col)
+                yield places, ConfigError(cause, remedy="give each row its value", code="table.merged-cells")
+        for column, row in self._formulas.items():
+            if row > above:
+                cause = f"the formula in {get_column_letter(column)}{row} has no result"
+                remedy = "open and save the file in a spreadsheet"
+                yield slice(column - 1, column), ConfigError(cause, remedy=remedy, code="table.formula-without-result")

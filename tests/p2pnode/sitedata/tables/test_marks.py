@@ -1,6 +1,8 @@
+import datetime
 import random
 
 import numpy as np
+import openpyxl
 import pandas as pd
 import pytest
 
@@ -55,3 +57,23 @@ def test_no_schema_order_or_new_row_moves_a_row_between_training_and_test(tmp_pa
         trained, tested = trained | set(table.train[:, 0]), tested | set(table.test[:, 0])
     assert not trained & tested
     assert 70 < len(tested) < 130
+
+
+@pytest.mark.parametrize(
+    ("name", "known"),
+    [("a.csv", [9972656684199527358, 8951111292477227941]), ("a.xlsx", [11738887568837762303, 3321283324556979640])],
+)
+def test_marks_stay_those_that_homes_have_stored(tmp_path, name, known):
+    """A reader that spells one of these cells differently would make private runs forget their training rows."""
+    text = 'Ward 3\r\na;name;ill\r\n1.234,5; Muñoz;n\r\n# checked\r\n?;"two\r\nlines";y\r\n'
+    (tmp_path / "a.csv").write_bytes(text.encode("cp1252"))
+    book = openpyxl.Workbook()
+    for row in (
+        ["Ward 3"],
+        ["a", "seen", "note", "ill"],
+        [1.234, datetime.date(2020, 1, 2), "two_x000D_\nlines", True],
+        [7, datetime.timedelta(hours=30), "#DIV/0!", False],
+    ):
+        book.active.append(row)
+    book.save(tmp_path / "a.xlsx")
+    assert marks(tmp_path / name).tolist() == known

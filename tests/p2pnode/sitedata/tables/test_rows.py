@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.sitedata.tables.reading import files
+from p2pnode.sitedata.tables.reading import files, text_files
 from p2pnode.sitedata.tables.rows import features, load_table, matrix, open_table
 from tests.raising import raises
 
@@ -146,8 +146,8 @@ def test_numbers_of_any_locale_are_right_or_refused_as_ambiguous(tmp_path_factor
 
 @pytest.mark.parametrize("limit", ["BYTES_MAX", "CELLS_MAX", "COLUMNS_MAX"])
 def test_too_large_table_is_refused_before_it_is_parsed(tmp_path, monkeypatch, limit):
-    monkeypatch.setattr(files, limit, 3)
-    monkeypatch.delattr(files.pyarrow.csv, "read_csv")
+    monkeypatch.setattr(files if limit == "BYTES_MAX" else text_files, limit, 3)
+    monkeypatch.delattr(text_files.pyarrow.csv, "read_csv")
     with raises("table.too-large", match=r"limit is 3\b"):
         read(tmp_path / "a.csv", CLEAN)
 

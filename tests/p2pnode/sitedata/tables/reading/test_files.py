@@ -1,4 +1,5 @@
 import decimal
+import gzip
 import uuid
 import zipfile
 from datetime import date
@@ -95,12 +96,13 @@ def test_workbook_is_read_whatever_its_styles_and_dialect(tmp_path, change):
     assert column(workbook(tmp_path / "a.xlsx", date(2020, 1, 2), change), "dose") == ["2020-01-02 00:00:00", "5"]
 
 
-def test_other_formats_are_named_and_not_called_damaged(tmp_path):
+def test_other_formats_are_refused_with_the_formats_that_are_read(tmp_path):
     with zipfile.ZipFile(tmp_path / "a.ods", "w") as archive:
         archive.writestr("content.xml", "")
     (tmp_path / "a.xls").write_bytes(b"\xd0\xcf\x11\xe0\0")
-    for suffix in ("ods", "xls"):
-        with raises("table.unsupported-format", match=f": .*{suffix}"):
+    (tmp_path / "a.gz").write_bytes(gzip.compress(b"x,y\n1,2\n"))
+    for suffix, code in (("ods", "table.damaged"), ("xls", "table.not-text"), ("gz", "table.not-text")):
+        with raises(code, match="save the table as CSV, xlsx or Parquet"):
             column(tmp_path / f"a.{suffix}", "x")
 
 
@@ -109,7 +111,7 @@ def test_other_formats_are_named_and_not_called_damaged(tmp_path):
     [
         ("cp1251", "пол", "table.no-header"),
         ("gb18030", "性别", "table.no-header"),
-        ("shift_jis", "、性別", "table.wrong-encoding"),
+        ("shift_jis", "、性別", "table.not-text"),
         ("utf-16-le", "sex", "table.not-text"),
     ],
 )
@@ -152,3 +154,17 @@ def test_schema_cannot_rename_the_columns_of_a_file_with_its_own_header(tmp_path
 def test_first_row_with_missing_values_is_no_header(tmp_path, first):
     (tmp_path / "a.csv").write_text(f"{first}\n51,0,n\n?,1,y\n40.5,0,y\n")
     assert len(column(tmp_path / "a.csv", "weekend", headers=[["years", "weekend", "outcome"]])) == 4
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-8", "utf-8-sig", "utf-16"])
+def test_accented_names_are_read_as_excel_saves_them(tmp_path, encoding):
+    (tmp_path / "a").write_text("Ward 3\r\nname;dose\r\nMuñoz;1,5\r\nSøren Åberg;2\r\n", encoding=encoding)
+    cells = read_cells(tmp_path / "a", ["dose"])
+    assert cells.column("name").to_pylist() == ["Muñoz", "Søren Åberg"]
+    assert cells.reading == {"encoding": encoding.removesuffix("-sig"), "delimiter": ";", "rows above the data": 2}
+    assert ["'Muñoz'" in note for note in cells.notes] == [True] * (encoding == "cp1252")
+
+
+def test_delimiter_within_every_cell_does_not_split_it(tmp_path):
+    (tmp_path / "a").write_text("pressure,ill\n" + "120|80|60,1\n" * 30)
+    assert column(tmp_path / "a", "pressure") == ["120|80|60"] * 30
