@@ -308,7 +308,7 @@ class Applicant:
         """As a guest that has installed the genesis: keep a receipt, and drop the offer and any own open proposal."""
         if invitation is not None:
             receipt = Receipt(invitation=_digest(invitation), terms=terms, network=genesis.first_network.hex())
-            _write_record(self._receipt, receipt, 1)
+            _write_record(self._receipt, receipt)
         with disk_errors(self.home.founding):
             for record in (self._roll, self._ticket, self._application):
                 record.unlink(missing_ok=True)
