@@ -80,3 +80,9 @@ def test_files_get_utf8_and_terminals_what_they_can_show(monkeypatch, encoding, 
     for stream in (sys.stdout, sys.stderr):
         stream.write("é帝\udcff")
         assert stream.buffer.getvalue() == written
+
+
+def test_path_that_the_locale_cannot_spell_gets_a_remedy(call, monkeypatch):
+    monkeypatch.setattr("p2pnode.network.relay.service.load_url", lambda folder: str(folder).encode("latin-1"))
+    code, _, error = call("relay", "帝")
+    assert (code, "'latin-1' codec" in error, "PYTHONUTF8=1" in error) == (1, True, True)

@@ -45,6 +45,9 @@ def run(began: float) -> None:
     try:
         with findings_as_json(), full_disk_errors(), access_errors(), plain_interrupts():
             app(obj=began)
+    except UnicodeEncodeError as error:  # Paths have the locale's encoding.
+        print_status("[bold red]failed[/]", f"{error}. Remedy: use a UTF-8 locale, or set PYTHONUTF8=1")
+        sys.exit(EXIT_FAILED)
     except ConfigError as error:
         print_status("[bold red]refused[/]", error)
         sys.exit(EXIT_SETTINGS)

@@ -99,6 +99,8 @@ def _findings_of(error: BaseException) -> Sequence[Finding]:
     if isinstance(error, SystemExit):  # typer exits while it handles a usage error, whose class it keeps private
         describe = getattr(error.__context__, "format_message", None)
         return [] if describe is None else [Finding("command.usage", "bad", describe(), "see the command's --help")]
+    if isinstance(error, ConfigError):
+        return [Finding.of("command.refused", "bad", error)]
     if isinstance(error, P2PNodeError):
-        return [Finding.of("command.refused" if isinstance(error, ConfigError) else "command.failed", "bad", error)]
+        return [Finding.of("command.failed", "bad", error)]
     return [Finding.of("command.failed", "bad", repr(error))]
