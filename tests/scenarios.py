@@ -2,8 +2,9 @@
 
 import pytest
 
-from p2pnode.node.events import CommitModel, Compute, Log
+from p2pnode.node.events import Compute, Log
 from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.steps.effects import CommitModel
 from p2pnode.testbed.simulation import network as simulated
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.schedules import SCHEDULES

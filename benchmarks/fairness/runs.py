@@ -7,22 +7,13 @@ from typing import Any
 
 from benchmarks.fairness.schedules import VECTOR, Schedule
 from p2pnode.network.codec import Entered
-from p2pnode.node.events import (
-    Action,
-    CommitModel,
-    Compute,
-    ComputeUpdate,
-    Event,
-    PatienceOver,
-    SendTransfer,
-    SetTimer,
-    VectorSend,
-)
+from p2pnode.node.events import Action, Compute, Event, PatienceOver, SendTransfer, SetTimer, VectorSend
 from p2pnode.protocols.effects import Aggregate
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.effects import Keep, MakeUpdate
 from p2pnode.protocols.rounds.messages import ModelCertificate, RoundMessage
 from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.protocols.steps.effects import CommitModel, ComputeUpdate
 from p2pnode.testbed.attacks.rounds.delays import LinkAction, Throttle
 from p2pnode.testbed.simulation.links import SteadyDelays, VectorLink
 from p2pnode.testbed.simulation.network import SimulatedNetwork

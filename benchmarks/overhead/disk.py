@@ -14,7 +14,8 @@ from benchmarks.overhead.large_model import forecast
 from benchmarks.overhead.loops import testnet
 from benchmarks.support.home_size import home_sizes
 from p2pnode.cli.options import one_of
-from p2pnode.config.consensus import CODECS, Consensus
+from p2pnode.config.consensus import CODECS
+from p2pnode.config.round_settings import Consensus
 from p2pnode.config.site.home import Home
 from p2pnode.protocols.rounds.transfers.retention import HOME_MODELS
 

@@ -22,8 +22,9 @@ import typer
 
 from benchmarks.app import AsJson, BenchFailed, Quick, app, report
 from p2pnode.cli.options import one_of
-from p2pnode.config.consensus import CODECS, Consensus
+from p2pnode.config.consensus import CODECS
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.round_settings import Consensus
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.threads import THREADS
 from p2pnode.loop import environment

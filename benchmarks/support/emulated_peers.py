@@ -23,23 +23,12 @@ from benchmarks.app import READY
 from p2pnode.arrays.vectors import Vector, digest_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey
-from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.log import open_log
 from p2pnode.network.codec import Have, Want, WireMessage
 from p2pnode.network.mesh import Mesh
-from p2pnode.node.events import (
-    Aggregated,
-    ComputeUpdate,
-    Connected,
-    NodeEffect,
-    Received,
-    Started,
-    UpdateReady,
-    VectorReceived,
-)
-from p2pnode.node.events import StepEvent as Event
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.effects import (
     AcceptVector,
     Aggregate,
@@ -58,6 +47,17 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.header import FLOAT32, Digest, PeerId, Slot
 from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.steps.effects import (
+    Aggregated,
+    ComputeUpdate,
+    Connected,
+    NodeEffect,
+    Received,
+    Started,
+    UpdateReady,
+    VectorReceived,
+)
+from p2pnode.protocols.steps.effects import StepEvent as Event
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.vector_store import Admission
 from p2pnode.testbed.attacks.forged_messages import UnrestrictedSigner

@@ -28,12 +28,12 @@ from benchmarks.support.memory import forget_peak, libraries, peak
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import open_log
-from p2pnode.node.events import CommitModel, NodeEffect, Received
-from p2pnode.node.events import StepEvent as Event
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.protocols.effects import Evidence, Hello, Send, SendAll
 from p2pnode.protocols.header import PeerId, Signature, Signer, SigningRequest
+from p2pnode.protocols.steps.effects import CommitModel, NodeEffect, Received
+from p2pnode.protocols.steps.effects import StepEvent as Event
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.local_step import aggregate_received

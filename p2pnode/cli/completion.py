@@ -15,9 +15,10 @@ from p2pnode.aggregation import PRE_AGGREGATIONS, RULES
 from p2pnode.aggregation import registry as rules
 from p2pnode.cli.help_panels import registered_commands
 from p2pnode.config.consensus import CODECS
-from p2pnode.config.recipe_templates import BROADCASTS, RECIPES, WIRES
+from p2pnode.config.recipe_templates import RECIPES, WIRES
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.levels import LEVELS
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.training.tasks import registry as tasks
 
 Offer = Callable[[str], Iterable[tuple[str, str]]]

@@ -6,11 +6,11 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from p2pnode.config.recipe import Recipe, build_recipe
-from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import OPTIONS, conflicts, require_compatible
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, Refusal
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 
 _RECIPES = ("consensus", "trimmed")

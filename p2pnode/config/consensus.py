@@ -4,7 +4,7 @@ The defaults are part of what a genesis means. Nodes with other defaults would c
 """
 
 from p2pnode.aggregation.rule import Rule
-from p2pnode.config.round_settings import Consensus as Consensus
+from p2pnode.config.round_settings import Consensus
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import SIGNED_ECHO_BROADCAST, Committee

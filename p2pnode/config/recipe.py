@@ -11,14 +11,12 @@ from p2pnode.aggregation.rule import Rule
 from p2pnode.config.circles import check_circle, resolve_circle
 from p2pnode.config.consensus import (
     JUDGED_RULE,
-    Consensus,
     require_quorums,
     require_reproducible,
     resolve_consensus,
     resolve_patience,
 )
 from p2pnode.config.recipe_templates import (
-    BROADCASTS,
     MODEL_RECIPES,
     RECIPES,
     SLICES_MAX,
@@ -30,10 +28,12 @@ from p2pnode.config.recipe_templates import (
     Wire,
     default_rule,
 )
+from p2pnode.config.round_settings import Consensus
 from p2pnode.config.secure_aggregation import MASKED_RULE, resolve_collusion
 from p2pnode.config.settings import differences, require_known
 from p2pnode.config.settings.table import choose, require_compatible, require_limits
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.circle import circle_of
 from p2pnode.protocols.committee import (
     PLAIN_BROADCAST,
@@ -46,8 +46,7 @@ from p2pnode.protocols.committee import (
     sub_rounds,
 )
 from p2pnode.protocols.header import PeerId
-from p2pnode.protocols.steps.plan import Exchange as Exchange
-from p2pnode.protocols.steps.plan import StepPlan
+from p2pnode.protocols.steps.plan import Exchange, StepPlan
 
 RETAINED_STEPS_MIN = 3
 """Past steps that a node always answers for. With fewer, one lost link and one Byzantine node can leave an honest node

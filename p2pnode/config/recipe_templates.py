@@ -4,9 +4,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
-from p2pnode.protocols.broadcasts.kinds import BROADCASTS as BROADCASTS
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8
-from p2pnode.protocols.steps.plan import What as What
+from p2pnode.protocols.steps.plan import What
 
 Placement = Literal["worker", "update"]
 Wait = Literal["quorum", "all"]

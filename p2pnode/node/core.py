@@ -25,20 +25,16 @@ from p2pnode.node.events import (
     Action,
     ChangeDecided,
     ChangeReceived,
-    Connected,
     Disconnect,
     Disconnected,
-    Ends,
     Event,
     GraceOver,
     Leave,
     OwnerApproves,
     PeersGone,
-    Received,
     ResultReady,
     SendTransfer,
     SetTimer,
-    Started,
     TimerExpired,
     TransferMessage,
 )
@@ -49,6 +45,7 @@ from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.reconfiguration import ChangeEffect, Decided, Reconfiguration
+from p2pnode.protocols.steps.effects import Connected, Ends, Received, Started
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
 

@@ -1,6 +1,6 @@
 """Defines the events that a node's core (`NodeCore`) receives, and the actions that it returns to the runtime.
 
-It also defines the timers, and offers the events and jobs of `p2pnode.protocols.steps.effects`. Events name vectors by
+It also defines the timers. Further events and jobs are in `p2pnode.protocols.steps.effects`. Events name vectors by
 their digests. The vectors themselves are in the node's `VectorStore`.
 """
 
@@ -15,28 +15,15 @@ from p2pnode.protocols.effects import Aggregate, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, Header, PeerId, Slot
 from p2pnode.protocols.reconfiguration import Decided, Remember, SendChange
 from p2pnode.protocols.rounds.effects import RoundAction, RoundEvent, RoundTimer
-from p2pnode.protocols.steps.effects import Aggregated as Aggregated
-from p2pnode.protocols.steps.effects import ApplyGradient as ApplyGradient
-from p2pnode.protocols.steps.effects import CatchUp as CatchUp
-from p2pnode.protocols.steps.effects import CommitModel as CommitModel
-from p2pnode.protocols.steps.effects import ComputeEvent as ComputeEvent
-from p2pnode.protocols.steps.effects import ComputeGradient as ComputeGradient
-from p2pnode.protocols.steps.effects import ComputeUpdate as ComputeUpdate
-from p2pnode.protocols.steps.effects import Connected as Connected
-from p2pnode.protocols.steps.effects import Ends as Ends
-from p2pnode.protocols.steps.effects import Finish as Finish
-from p2pnode.protocols.steps.effects import GradientReady as GradientReady
-from p2pnode.protocols.steps.effects import ModelReady as ModelReady
-from p2pnode.protocols.steps.effects import NodeEffect as NodeEffect
-from p2pnode.protocols.steps.effects import PruneVectors as PruneVectors
-from p2pnode.protocols.steps.effects import Received as Received
-from p2pnode.protocols.steps.effects import SkipToEnd as SkipToEnd
-from p2pnode.protocols.steps.effects import Stalled as Stalled
-from p2pnode.protocols.steps.effects import Started as Started
-from p2pnode.protocols.steps.effects import StepEvent as StepEvent
-from p2pnode.protocols.steps.effects import UpdateReady as UpdateReady
-from p2pnode.protocols.steps.effects import VectorInvalid as VectorInvalid
-from p2pnode.protocols.steps.effects import VectorReceived as VectorReceived
+from p2pnode.protocols.steps.effects import (
+    ApplyGradient,
+    CommitModel,
+    ComputeGradient,
+    ComputeUpdate,
+    Finish,
+    SkipToEnd,
+    StepEvent,
+)
 
 # The node's core and its engines handle these events and timers themselves.
 

@@ -5,11 +5,12 @@ from unittest.mock import Mock, call
 import numpy as np
 import pytest
 
-from p2pnode.node.events import CommitModel, Compute, ComputeUpdate, Leave, ResultReady, UpdateReady, VectorStored
+from p2pnode.node.events import Compute, Leave, ResultReady, VectorStored
 from p2pnode.node.steps import step_driver
 from p2pnode.node.steps.step_driver import StepDriver
 from p2pnode.node.steps.step_worker import Computed
 from p2pnode.protocols.header import Slot
+from p2pnode.protocols.steps.effects import CommitModel, ComputeUpdate, UpdateReady
 from p2pnode.storage.vector_store import VectorStore
 from tests.drivers.bench import Bench
 from tests.scenarios import scenario

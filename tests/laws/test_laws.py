@@ -9,8 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import p2pnode.protocols.steps.deferred
-from p2pnode.config.recipe import Exchange, Recipe
-from p2pnode.node.events import Received, Started, UpdateReady, VectorInvalid, VectorReceived
+from p2pnode.config.recipe import Recipe
 from p2pnode.protocols.averaging import AveragingAgreement
 from p2pnode.protocols.broadcasts.best_effort import BestEffortBroadcast
 from p2pnode.protocols.broadcasts.broadcast import Broadcast
@@ -34,7 +33,8 @@ from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.gather import Gather
 from p2pnode.protocols.header import SignedHeader, Slot
 from p2pnode.protocols.protocol import Context
-from p2pnode.protocols.steps.effects import Aggregated
+from p2pnode.protocols.steps.effects import Aggregated, Received, Started, UpdateReady, VectorInvalid, VectorReceived
+from p2pnode.protocols.steps.plan import Exchange
 from p2pnode.protocols.steps.sequence import StepProtocol
 from tests.ideal import JUNK, Signer, certificate, digest, echo, party, proof, ready, report, sign, signed
 

@@ -4,7 +4,7 @@ import pytest
 import uvloop
 
 from p2pnode.cli.inspect import report
-from p2pnode.node.events import Ends
+from p2pnode.protocols.steps.effects import Ends
 from p2pnode.testbed.attacks.byzantine_node import byzantine
 from tests.loopback import found_network
 from tests.nodes.test_changes import apply

@@ -14,11 +14,11 @@ from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.network import channels as lane_module
 from p2pnode.network.channels import VectorChannel
 from p2pnode.network.codec import Want, decode_evidence, encode_evidence
-from p2pnode.node.events import Received
 from p2pnode.node.steps.stragglers import StragglerDetector
 from p2pnode.protocols.effects import Evidence
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import FLOAT32, Header, SignedHeader, Slot
+from p2pnode.protocols.steps.effects import Received
 from p2pnode.storage.signer import DurableSigner
 from tests.loopback import found_network, until
 from tests.running_nodes import RUN_S, make, run_all

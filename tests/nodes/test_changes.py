@@ -10,9 +10,9 @@ import uvloop
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.site.home import Home
-from p2pnode.node.events import Ends
 from p2pnode.node.membership.network_creation import create_home
 from p2pnode.protocols.header import Slot
+from p2pnode.protocols.steps.effects import Ends
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.ideal import digest
 from tests.loopback import SETTINGS, found_network, until

@@ -15,11 +15,11 @@ from safetensors.numpy import load_file
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import RETAINED_STEPS_MIN
-from p2pnode.node.events import CommitModel
 from p2pnode.node.runtime import build, worker
 from p2pnode.node.runtime.startup import stores
 from p2pnode.protocols.effects import Certificate, Proposal
 from p2pnode.protocols.header import Slot
+from p2pnode.protocols.steps.effects import CommitModel
 from p2pnode.storage.checkpoint import load_checkpoint, save_checkpoint
 from p2pnode.storage.signer import DurableSigner
 from tests.loopback import found_network, until

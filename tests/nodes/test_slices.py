@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import uvloop
 
-from p2pnode.node.events import CommitModel
 from p2pnode.node.runtime import build
+from p2pnode.protocols.steps.effects import CommitModel
 from tests.loopback import found_network, until
 from tests.running_nodes import RUN_S, make, model, run_all, run_homes
 

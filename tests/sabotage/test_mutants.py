@@ -19,7 +19,7 @@ import p2pnode.training.local_step
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.node.core import NodeCore
-from p2pnode.node.events import Leave, PruneVectors, Received, Stalled, Started, UpdateReady
+from p2pnode.node.events import Leave
 from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.protocols import effects
 from p2pnode.protocols.averaging import AveragingAgreement
@@ -34,6 +34,7 @@ from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.gather import Gather
 from p2pnode.protocols.header import Header, Slot
 from p2pnode.protocols.reconfiguration import Reconfiguration
+from p2pnode.protocols.steps.effects import PruneVectors, Received, Stalled, Started, UpdateReady
 from p2pnode.protocols.steps.plan import StepPlan
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.vector_store import Admission, VectorStore

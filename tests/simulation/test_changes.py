@@ -7,8 +7,8 @@ import pytest
 from p2pnode.config import changes
 from p2pnode.protocols.reconfiguration import Reconfiguration
 from p2pnode.testbed.simulation.rounds.backups import Backups
-from p2pnode.testbed.simulation.rounds.changes import possible_changes
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
+from p2pnode.testbed.simulation.rounds.proposals import possible_changes
 from p2pnode.testbed.simulation.scenario import RESTORED, TWINS
 from p2pnode.testbed.simulation.sweep import (
     NOISE_ATTACKS_IN_TURN,

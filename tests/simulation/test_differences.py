@@ -7,11 +7,12 @@ import pytest
 
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.network.codec import Available, Pull, Want
-from p2pnode.node.events import Compute, ComputeUpdate, OfferVector, SendTransfer, TransferMessage
+from p2pnode.node.events import Compute, OfferVector, SendTransfer, TransferMessage
 from p2pnode.node.steps import delivery
 from p2pnode.node.steps.supply import CREDIT_MAX, CREDIT_STEPS
 from p2pnode.protocols.effects import Aggregate, Certificate
 from p2pnode.protocols.faults import Fault
+from p2pnode.protocols.steps.effects import ComputeUpdate
 from p2pnode.testbed.simulation import learners
 from p2pnode.testbed.simulation.links import SteadyDelays
 from p2pnode.testbed.simulation.network import SimulatedNetwork

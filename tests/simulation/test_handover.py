@@ -5,7 +5,8 @@ import pytest
 from p2pnode.protocols.rounds.handover import Handover
 from p2pnode.protocols.rounds.peers import Vouches
 from p2pnode.testbed.simulation.invariants import Violation
-from p2pnode.testbed.simulation.rounds.changes import CHANGES, ChangingNetwork, possible_changes
+from p2pnode.testbed.simulation.rounds.changes import ChangingNetwork
+from p2pnode.testbed.simulation.rounds.proposals import CHANGES, possible_changes
 from p2pnode.testbed.simulation.schedules import SCHEDULES
 from p2pnode.testbed.simulation.sweep import PARAMETERS_IN_TURN, ROUND_ATTACKS_IN_TURN, Sweep
 

@@ -16,8 +16,8 @@ from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.rounds.unmasking import Unmasking
 from p2pnode.testbed.attacks.rounds.delays import HangUp
 from p2pnode.testbed.simulation.cost import fault_free_cost
-from p2pnode.testbed.simulation.rounds.changes import possible_changes
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
+from p2pnode.testbed.simulation.rounds.proposals import possible_changes
 from p2pnode.testbed.simulation.sweep import (
     NOISE_ATTACKS_IN_TURN,
     NOISE_PARAMETERS_IN_TURN,

@@ -4,7 +4,7 @@ import pytest
 
 import p2pnode.protocols.steps.meeting
 import p2pnode.testbed.simulation.network
-from p2pnode.config.recipe_templates import BROADCASTS
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.effects import Echo
 from p2pnode.protocols.header import SIGNATURE_BYTES, PeerId
 from p2pnode.testbed.simulation.network import SimulatedNetwork

@@ -12,7 +12,6 @@ from p2pnode.cli.draft.data_options import Data, Decimal, Encoding, Layout, chec
 from p2pnode.cli.failures import warn_of_file
 from p2pnode.cli.flags import Repeated, flatten_options
 from p2pnode.cli.inspect.comparison import coefficient_table
-from p2pnode.cli.inspect.comparison import joining as joining
 from p2pnode.cli.options import AsJson, names
 from p2pnode.errors import ConfigError
 from p2pnode.export import set_words

@@ -13,12 +13,12 @@ from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, Repeated, flatten_options
 from p2pnode.cli.options import names
 from p2pnode.config.alternatives import naming_alternatives
-from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.config.secure_aggregation import resolve_collusion
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import OPTIONS, SCHEDULE, needs_rounds
 from p2pnode.errors import EXIT_FAILED, ConfigError
 from p2pnode.extensions.user_code import is_code_reference
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.committee import Committee as Members
 from p2pnode.testbed.batches import batch_note
@@ -147,7 +147,7 @@ def simulate(
 
 
 def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> "Sweep":
-    from p2pnode.testbed.simulation.rounds.changes import CHANGES, possible_changes
+    from p2pnode.testbed.simulation.rounds.proposals import CHANGES, possible_changes
     from p2pnode.testbed.simulation.scenario import ADJACENT, TWINS, training_settings
     from p2pnode.testbed.simulation.sweep import (
         ALL,

@@ -17,7 +17,7 @@ from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Compare, Data
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Repeated, flatten_options
-from p2pnode.cli.inspect import site_data
+from p2pnode.cli.inspect.comparison import joining
 from p2pnode.cli.inspect.estimates import print_notes
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.cli.rendering.account import account_table
@@ -243,7 +243,7 @@ def _print_results(summary: SummaryJson, folder: Path) -> None:
             estimates = testnet.estimates()
     if "joining" in summary:
         # Beside the estimates, a reader would take the model's coefficients for them.
-        answer.print(site_data.joining(summary["joining"], answer.width, names, coefficients=estimates is None))
+        answer.print(joining(summary["joining"], answer.width, names, coefficients=estimates is None))
     if (left_out := testnet.left_out()) is not None:
         answer.print(new_site_table(left_out, names))
     if estimates is not None:

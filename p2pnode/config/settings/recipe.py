@@ -9,7 +9,6 @@ from p2pnode.aggregation import registry as rules
 from p2pnode.config import consensus
 from p2pnode.config.circles import CIRCLE_MIN
 from p2pnode.config.recipe_templates import (
-    BROADCASTS,
     MODEL_RECIPES,
     RECIPES,
     SLICES_MAX,
@@ -20,6 +19,7 @@ from p2pnode.config.recipe_templates import (
     Wire,
     default_rule,
 )
+from p2pnode.config.round_settings import Consensus
 from p2pnode.config.secure_aggregation import MASKED_RULE
 from p2pnode.config.settings import defaults, differences
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, with_recipe
@@ -35,6 +35,7 @@ from p2pnode.config.settings.needs import (
     rounds,
 )
 from p2pnode.legacy.upgrades import REVISION
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.committee import MEMBERS_MAX, TRIMMED_MEAN_OVER_SIGNED_ECHO
 
 _ONE_MODEL = "choose a --recipe of one gradient and one exchange of models a step, as trimmed or monna"
@@ -445,7 +446,7 @@ class RecipeFields(GenesisTable):
     codec: Annotated[
         str | None,
         Setting(
-            f"Encoding of updates in consensus: {', '.join(consensus.CODECS)}; default: {consensus.Consensus().codec}. "
+            f"Encoding of updates in consensus: {', '.join(consensus.CODECS)}; default: {Consensus().codec}. "
             "In trimmed, of a model's difference from the sender's last one: int4, or int8 if f > 1; float32 sends "
             "whole models. A new network with a small model has float32. "
             "Without --recipe, this option selects consensus.",
@@ -471,7 +472,7 @@ class RecipeFields(GenesisTable):
         Annotated[float, Field(gt=0, le=10)] | None,
         Setting(
             "Rate of the outer step, which consensus takes along the aggregate; default: "
-            f"{consensus.Consensus().outer_lr:g}; 1 without momentum.",
+            f"{Consensus().outer_lr:g}; 1 without momentum.",
             Panel.ROUNDS,
             example=0.5,
             needs=(COMMON_MODEL,),
@@ -483,7 +484,7 @@ class RecipeFields(GenesisTable):
     outer_momentum: Annotated[
         Annotated[float, Field(ge=0, le=0.99)] | None,
         Setting(
-            f"Nesterov momentum of the outer step in consensus; default: {consensus.Consensus().outer_momentum:g}; "
+            f"Nesterov momentum of the outer step in consensus; default: {Consensus().outer_momentum:g}; "
             f"0 below {consensus.MOMENTUM_STEPS_MIN} local steps, in the schedule of --privacy, or with several "
             "optimizers.",
             Panel.ROUNDS,

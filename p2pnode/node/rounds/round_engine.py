@@ -15,16 +15,11 @@ from p2pnode.node.events import (
     Action,
     ChangeDecided,
     Compute,
-    Connected,
     Disconnected,
-    Ends,
     Event,
-    Finish,
     Log,
-    Received,
     SendTransfer,
     SetTimer,
-    Started,
     TimerExpired,
     VectorIncomplete,
 )
@@ -39,6 +34,7 @@ from p2pnode.protocols.rounds.effects import After, Notice, RoundEffect, RoundEv
 from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.rounds.transfers.downloads import Source
+from p2pnode.protocols.steps.effects import Connected, Ends, Finish, Received, Started
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
 

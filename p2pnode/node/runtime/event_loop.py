@@ -37,20 +37,16 @@ from p2pnode.node.events import (
     Action,
     ChangeReceived,
     Compute,
-    Connected,
     Disconnect,
     Disconnected,
     Event,
-    Finish,
     GiveUp,
     GraceOver,
     Leave,
     PauseReading,
-    Received,
     ResultReady,
     SendTransfer,
     SetTimer,
-    Started,
     TimerExpired,
     TransferMessage,
     VectorIncomplete,
@@ -74,6 +70,7 @@ from p2pnode.protocols.effects import Evidence, Hello, Message, ReportFault, Sen
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import RoundReceived, RoundTimer
 from p2pnode.protocols.rounds.messages import RoundMessage
+from p2pnode.protocols.steps.effects import Connected, Finish, Received, Started
 from p2pnode.sitedata.site import SiteData
 from p2pnode.storage.homes.run_sets import main_run
 from p2pnode.storage.signer import DurableSigner

@@ -33,6 +33,7 @@ from p2pnode.protocols import effects, faults, header
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.rounds import effects as round_effects
 from p2pnode.protocols.rounds.plan import Plan
+from p2pnode.protocols.steps import effects as step_effects
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import Admission, VectorStore
@@ -52,7 +53,7 @@ _ORACLE = ("sign", "reserve", "reserved")
 
 _TYPES: dict[str, type] = {
     name: value
-    for module in (codec, effects, events, faults, header, round_effects)
+    for module in (codec, effects, step_effects, events, faults, header, round_effects)
     for name, value in vars(module).items()
     if isinstance(value, type) and (is_dataclass(value) or issubclass(value, Enum | tuple))
 } | {"Admission": Admission, "Codes": Codes, "CoreStart": CoreStart, "Plan": Plan, "RoundsStart": RoundsStart}

@@ -14,7 +14,6 @@ from p2pnode.network.codec import Available, Gone, Have, Pull, Want
 from p2pnode.node.events import (
     Action,
     CodesArrived,
-    Connected,
     Decoded,
     Disconnected,
     Event,
@@ -39,6 +38,7 @@ from p2pnode.protocols.effects import Hello, ReportFault, Send
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, Header, PeerId, Slot
 from p2pnode.protocols.steps.accord import Accord
+from p2pnode.protocols.steps.effects import Connected
 from p2pnode.protocols.steps.progress import Progress
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission, VectorStore

@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from p2pnode.config.identity.keys import VerificationCache
 from p2pnode.config.site.cores import usable_cores
 from p2pnode.monitoring.phase_timer import PhaseTimer
-from p2pnode.node.events import Received
 from p2pnode.protocols.effects import Certificate
+from p2pnode.protocols.steps.effects import Received
 from p2pnode.protocols.steps.sequence import StepProtocol
 
 _AHEAD_MIN = 64

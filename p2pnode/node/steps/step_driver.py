@@ -11,12 +11,13 @@ from functools import partial
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.keys import VerificationCache
 from p2pnode.network.buffer_pool import BUFFERS
-from p2pnode.node.events import Action, CodesArrived, CommitModel, Compute, Decode, Event, OfferVector, VectorStored
+from p2pnode.node.events import Action, CodesArrived, Compute, Decode, Event, OfferVector, VectorStored
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.steps.signature_checks import ParallelVerifier
 from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_worker import Computed, ComputeWorker
 from p2pnode.protocols.header import Digest, PeerId
+from p2pnode.protocols.steps.effects import CommitModel
 from p2pnode.protocols.steps.reserved_steps import ReservedSteps
 from p2pnode.updates.differences import DifferenceFormat
 

@@ -15,42 +15,23 @@ from p2pnode.node.delays import Straggler
 from p2pnode.node.engine import Phase, Waiting
 from p2pnode.node.events import (
     Action,
-    Aggregated,
-    ApplyGradient,
-    CatchUp,
     ChangeDecided,
     CheckStragglers,
-    CommitModel,
     Compute,
-    ComputeGradient,
-    Connected,
     Disconnected,
-    Ends,
     Event,
     FlushEchoes,
-    GradientReady,
     Job,
     Log,
-    ModelReady,
-    NodeEffect,
     PatienceOver,
     PauseReading,
     PeersFinished,
     PrefetchGradient,
-    PruneVectors,
-    Received,
     SendTransfer,
     SetTimer,
-    SkipToEnd,
-    Stalled,
-    Started,
-    StepEvent,
     Timer,
     TimerExpired,
     TransferMessage,
-    UpdateReady,
-    VectorInvalid,
-    VectorReceived,
     VectorStored,
 )
 from p2pnode.node.steps.delivery import Delivery
@@ -71,6 +52,27 @@ from p2pnode.protocols.header import Digest, PeerId, SignBatch, Slot
 from p2pnode.protocols.rounds.effects import RoundReceived
 from p2pnode.protocols.rounds.timing.loading import QUIET_S, why_waiting
 from p2pnode.protocols.steps.echo_batching import EchoBatcher
+from p2pnode.protocols.steps.effects import (
+    Aggregated,
+    ApplyGradient,
+    CatchUp,
+    CommitModel,
+    ComputeGradient,
+    Connected,
+    Ends,
+    GradientReady,
+    ModelReady,
+    NodeEffect,
+    PruneVectors,
+    Received,
+    SkipToEnd,
+    Stalled,
+    Started,
+    StepEvent,
+    UpdateReady,
+    VectorInvalid,
+    VectorReceived,
+)
 from p2pnode.protocols.steps.patience import Patience
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.partial_transfers import PartialTransfers

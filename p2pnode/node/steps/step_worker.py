@@ -19,20 +19,7 @@ from p2pnode.config.scoring import interval_of_script
 from p2pnode.defence.stages.accounts import Lowered
 from p2pnode.defence.stages.work import without_judge
 from p2pnode.errors import Interrupted
-from p2pnode.node.events import (
-    Aggregated,
-    ApplyGradient,
-    CommitModel,
-    Compute,
-    ComputeEvent,
-    ComputeGradient,
-    ComputeUpdate,
-    Finish,
-    GradientReady,
-    ModelReady,
-    PrefetchGradient,
-    UpdateReady,
-)
+from p2pnode.node.events import Compute, PrefetchGradient
 from p2pnode.node.rounds.certified.closing import SAVED_PARTS, ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.scores.examiner import Examiner
@@ -43,6 +30,18 @@ from p2pnode.node.steps.own_proposals import ProposalStore
 from p2pnode.node.steps.own_scores import OwnScores, own_verdicts, score_of, scores_of_script
 from p2pnode.protocols.effects import Aggregate, Gathered
 from p2pnode.protocols.header import Digest, Slot
+from p2pnode.protocols.steps.effects import (
+    Aggregated,
+    ApplyGradient,
+    CommitModel,
+    ComputeEvent,
+    ComputeGradient,
+    ComputeUpdate,
+    Finish,
+    GradientReady,
+    ModelReady,
+    UpdateReady,
+)
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner

@@ -25,25 +25,14 @@ from p2pnode.arrays.vectors import Vector, digest_of, from_wire, to_wire
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphrase
 from p2pnode.config.recipe import Recipe
-from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.loop.background.learner import LoopLearner
-from p2pnode.node.events import (
-    CatchUp,
-    CommitModel,
-    ComputeUpdate,
-    Connected,
-    NodeEffect,
-    PruneVectors,
-    Received,
-    UpdateReady,
-)
-from p2pnode.node.events import StepEvent as Event
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.process import Byzantine
 from p2pnode.protocols.broadcasts.broadcast import Broadcast
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.effects import (
     BroadcastMessage,
@@ -65,6 +54,17 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.header import Digest, Header, PeerId, SignedHeader, Slot
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.protocols.steps.effects import (
+    CatchUp,
+    CommitModel,
+    ComputeUpdate,
+    Connected,
+    NodeEffect,
+    PruneVectors,
+    Received,
+    UpdateReady,
+)
+from p2pnode.protocols.steps.effects import StepEvent as Event
 from p2pnode.protocols.steps.meeting import RESERVED_STEPS_MAX
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.homes.run_files import genesis_in

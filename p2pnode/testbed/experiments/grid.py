@@ -35,7 +35,7 @@ from pydantic import Field, create_model
 from p2pnode.aggregation import registry as rules
 from p2pnode.config.alternatives import naming_alternatives
 from p2pnode.config.recipe import Recipe, build_recipe
-from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
+from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import Settings, check, declaration
 from p2pnode.config.settings.remedies import with_keys
 from p2pnode.config.settings.table import OPTIONS, Entry, require_compatible
@@ -43,6 +43,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Refusal
 from p2pnode.legacy.formats import SETTINGS
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.system.user_files import read_toml
 from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED

@@ -11,8 +11,8 @@ from typing import Literal
 
 import torch
 
-from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL
 from p2pnode.testbed.attacks.aiming.spaces import Attacks
 from p2pnode.testbed.attacks.aiming.worst import Search, Victim, harm_of

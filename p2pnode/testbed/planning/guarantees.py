@@ -7,9 +7,11 @@ from dataclasses import dataclass
 
 import p2pnode.aggregation.registry as rules
 from p2pnode.config.genesis import Training
-from p2pnode.config.recipe import Exchange, Recipe, build_recipe, contraction
-from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
+from p2pnode.config.recipe import Recipe, build_recipe, contraction
+from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.committee import NEAREST_NEIGHBOUR_OVER_PLAIN, Committee
+from p2pnode.protocols.steps.plan import Exchange
 
 
 @dataclass(frozen=True, slots=True)

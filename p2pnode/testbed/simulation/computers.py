@@ -8,24 +8,21 @@ from typing import TypeAlias
 from torch import Tensor
 
 from p2pnode.arrays.vectors import Vector, WireVector, digest_of, from_wire, to_wire
-from p2pnode.node.events import (
+from p2pnode.node.events import Compute, Event, PrefetchGradient, ResultReady
+from p2pnode.protocols.effects import Aggregate, Gathered
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.steps.effects import (
     Aggregated,
     ApplyGradient,
     CommitModel,
-    Compute,
     ComputeEvent,
     ComputeGradient,
     ComputeUpdate,
-    Event,
     Finish,
     GradientReady,
     ModelReady,
-    PrefetchGradient,
-    ResultReady,
     UpdateReady,
 )
-from p2pnode.protocols.effects import Aggregate, Gathered
-from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.testbed.attacks.backdoor import success_rate
 from p2pnode.testbed.attacks.registry import backdoor_among
 from p2pnode.testbed.simulation.invariants import InvariantChecker

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from p2pnode.arrays.vectors import wire_bytes
-from p2pnode.config.recipe import Exchange, Recipe
+from p2pnode.config.recipe import Recipe
 from p2pnode.masking.scheme import NoisyScheme, Scheme
 from p2pnode.network.codec import Available, Done, Entered, Have, Pull, WireMessage, encode
 from p2pnode.node.rounds.masked.member import scheme_of
@@ -34,6 +34,7 @@ from p2pnode.protocols.rounds.messages import (
     UnionOffer,
     Vouch,
 )
+from p2pnode.protocols.steps.plan import Exchange
 from p2pnode.protocols.votes import Commit, Prepare, Prepared
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.updates.differences import DifferenceFormat

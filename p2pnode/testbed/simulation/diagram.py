@@ -3,10 +3,11 @@
 from collections.abc import Iterable
 
 from p2pnode.network.codec import Want
-from p2pnode.node.events import Event, Received, TransferMessage, VectorSend
+from p2pnode.node.events import Event, TransferMessage, VectorSend
 from p2pnode.protocols.effects import Evidence, Hello, WitnessReport
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.effects import RoundReceived
+from p2pnode.protocols.steps.effects import Received
 from p2pnode.testbed.simulation.links import Delivery
 
 _COLUMN = 7

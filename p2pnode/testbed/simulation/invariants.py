@@ -12,8 +12,8 @@ from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.registry import TRIMMED_MEANS
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.recipe import contraction
-from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.errors import P2PNodeError
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.effects import Certificate, Echo, Gathered, HeaderEcho, Message, Proposal, Ready, ReportFault
 from p2pnode.protocols.header import Digest, PeerId, Slot, Verify
 from p2pnode.protocols.steps.deferred import DEFERRED_MAX

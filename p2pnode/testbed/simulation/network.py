@@ -24,19 +24,15 @@ from p2pnode.node.events import (
     CheckStragglers,
     CodesArrived,
     Compute,
-    Connected,
     Decode,
     Disconnect,
     Disconnected,
     Event,
-    Finish,
     Leave,
     OfferVector,
     PauseReading,
-    Received,
     SendTransfer,
     SetTimer,
-    Started,
     TimerExpired,
     TransferMessage,
     VectorIncomplete,
@@ -46,6 +42,7 @@ from p2pnode.node.events import (
 from p2pnode.node.steps.step_engine import STRAGGLERS_EVERY_S, StepEngine
 from p2pnode.protocols.effects import Echo, Evidence, Hello, Message, Proposal, ReportFault, Send, SendAll
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Verify
+from p2pnode.protocols.steps.effects import Connected, Finish, Received, Started
 from p2pnode.protocols.steps.meeting import reserved_steps_max
 from p2pnode.storage.vector_store import Admission
 from p2pnode.testbed.attacks.forged_messages import Sign

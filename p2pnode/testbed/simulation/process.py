@@ -12,13 +12,13 @@ from p2pnode.aggregation.basis import Basis
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.batch_signatures import sign_batch
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
-from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.assembly import bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Event
 from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.node.steps.step_engine import StepEngine
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.effects import Deliver, Effect, Message, WitnessReport
 from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.faults import Equivocation, Fault

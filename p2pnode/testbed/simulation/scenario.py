@@ -7,12 +7,13 @@ from hashlib import blake2b
 from random import Random
 
 from p2pnode.config.genesis import Training
-from p2pnode.config.recipe import Exchange, Recipe
+from p2pnode.config.recipe import Recipe
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
 from p2pnode.config.settings.table import SCHEDULE
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.steps.plan import Exchange
 
 ONE_BROADCAST = "one-broadcast"
 """Name of the recipe that consists of a single broadcast."""

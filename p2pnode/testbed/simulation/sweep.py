@@ -20,7 +20,7 @@ import torch
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import BROADCAST_BOUNDS, Recipe, build_recipe
-from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
+from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import defaults, require_known
 from p2pnode.config.settings.declaration import Choices, Facts
 from p2pnode.config.settings.table import ON_BY_DEFAULT, OPTIONS, choose, require_compatible
@@ -29,6 +29,7 @@ from p2pnode.config.site.cores import usable_cores
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.rounds.masked.member import UNTRAINED, scheme_of
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.registry import (
@@ -45,8 +46,9 @@ from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.links import Delivery
 from p2pnode.testbed.simulation.network import SimulatedNetwork
-from p2pnode.testbed.simulation.rounds.changes import CHANGES, ChangingNetwork, possible_changes
+from p2pnode.testbed.simulation.rounds.changes import ChangingNetwork
 from p2pnode.testbed.simulation.rounds.network import network_class
+from p2pnode.testbed.simulation.rounds.proposals import CHANGES, possible_changes
 from p2pnode.testbed.simulation.scenario import (
     ADJACENT,
     PLACEMENTS,

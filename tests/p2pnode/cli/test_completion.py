@@ -10,8 +10,9 @@ import typer
 from p2pnode import cli
 from p2pnode.aggregation import PRE_AGGREGATIONS, RULES
 from p2pnode.cli import completion
-from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
+from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.testbed.attacks.registry import ATTACKS
 from p2pnode.training.tasks import registry
 

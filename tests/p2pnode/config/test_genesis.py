@@ -16,9 +16,10 @@ import pytest
 
 from p2pnode.config.genesis import Genesis, RecipeSettings
 from p2pnode.config.identity.keys import NodeKey, certificate_der
-from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
+from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from tests.raising import raises
 
 KEYS = [NodeKey.generate() for _ in range(10)]

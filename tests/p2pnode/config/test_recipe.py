@@ -6,10 +6,12 @@ import pytest
 
 from p2pnode.aggregation.registry import JUDGED_ROTATED, RULES
 from p2pnode.config.consensus import JUDGED_RULE
-from p2pnode.config.recipe import PRECISION_MAX, Exchange, Recipe, build_recipe, contraction
-from p2pnode.config.recipe_templates import BROADCASTS, RECIPES, SLICES_MAX
+from p2pnode.config.recipe import PRECISION_MAX, Recipe, build_recipe, contraction
+from p2pnode.config.recipe_templates import RECIPES, SLICES_MAX
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
+from p2pnode.protocols.steps.plan import Exchange
 from tests.raising import raises
 
 MODEL_RULES = [

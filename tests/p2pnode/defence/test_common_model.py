@@ -11,9 +11,10 @@ import pytest
 
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.arrays import scratch
-from p2pnode.config.consensus import RULES, Consensus
+from p2pnode.config.consensus import RULES
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
+from p2pnode.config.round_settings import Consensus
 from p2pnode.defence.common_model import CommonModel
 from p2pnode.defence.stages.outer_step import Chunks
 from p2pnode.node.rounds.first_model import first_model, plain_rule

@@ -4,35 +4,28 @@ import numpy as np
 import pytest
 
 from p2pnode.arrays.vectors import digest_of
-from p2pnode.config.recipe import Exchange, Recipe
+from p2pnode.config.recipe import Recipe
 from p2pnode.network.codec import Done, Have, Want
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.core import NodeCore
 from p2pnode.node.delays import FIRST_S
 from p2pnode.node.events import (
-    Aggregated,
     CheckStragglers,
     Compute,
-    ComputeUpdate,
-    Connected,
     Disconnect,
     Disconnected,
-    Finish,
     FlushEchoes,
     GraceOver,
     Leave,
     Log,
     PatienceOver,
     PauseReading,
-    Received,
     RequestVector,
     ResultReady,
     SendTransfer,
     SetTimer,
-    Started,
     TimerExpired,
     TransferMessage,
-    UpdateReady,
     VectorIncomplete,
     VectorSend,
     VectorStored,
@@ -45,7 +38,9 @@ from p2pnode.protocols.header import Slot
 from p2pnode.protocols.reconfiguration import Memory, Reconfiguration
 from p2pnode.protocols.rounds.effects import RoundReceived
 from p2pnode.protocols.steps.deferred import DEFERRED_MAX
+from p2pnode.protocols.steps.effects import Aggregated, ComputeUpdate, Connected, Finish, Received, Started, UpdateReady
 from p2pnode.protocols.steps.pace import FIRST_WAIT_S
+from p2pnode.protocols.steps.plan import Exchange
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.protocols.steps.skipping import DOUBT_S
 from p2pnode.protocols.steps.stale_model import ModelAge

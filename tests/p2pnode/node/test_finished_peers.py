@@ -3,20 +3,11 @@
 import pytest
 
 from p2pnode.network.codec import Done
-from p2pnode.node.events import (
-    Connected,
-    Disconnected,
-    GiveUp,
-    PeersGone,
-    Received,
-    ResultReady,
-    SkipToEnd,
-    TimerExpired,
-    TransferMessage,
-)
+from p2pnode.node.events import Disconnected, GiveUp, PeersGone, ResultReady, TimerExpired, TransferMessage
 from p2pnode.node.finished_peers import GONE_MIN_S, WAITS_MAX
 from p2pnode.protocols.effects import Proposal
 from p2pnode.protocols.header import Slot
+from p2pnode.protocols.steps.effects import Connected, Received, SkipToEnd
 from tests.p2pnode.node.test_core import GRACE_S, Node, of, timers
 
 LAST = 7

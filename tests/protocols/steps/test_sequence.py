@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 import p2pnode.protocols.steps.deferred
-from p2pnode.config.recipe import Exchange, Recipe, build_recipe
+from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import (
     AcceptVector,
@@ -42,6 +42,7 @@ from p2pnode.protocols.steps.effects import (
     VectorReceived,
 )
 from p2pnode.protocols.steps.meeting import RESERVED_STEPS_MAX
+from p2pnode.protocols.steps.plan import Exchange
 from p2pnode.protocols.steps.sequence import StepProtocol
 from tests.ideal import certificate, digest, echo, party, proof, ready, report, signed
 

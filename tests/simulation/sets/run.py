@@ -12,13 +12,14 @@ from p2pnode.config.changes import applies, can_change, succession
 from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.config.leave_one_out import later_runs
 from p2pnode.config.site.node_config import START_WAIT_S
-from p2pnode.node.events import Compute, Connected, Finish, GiveUp, Leave
+from p2pnode.node.events import Compute, GiveUp, Leave
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.reconfiguration import Decided, Reconfiguration, Remember, SendChange
 from p2pnode.protocols.rounds.effects import Hurry, Keep, SendRound
 from p2pnode.protocols.rounds.messages import RoundMessage, Seal
 from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.protocols.steps.effects import Connected, Finish
 from p2pnode.protocols.votes import verify_decision
 from p2pnode.testbed.attacks.rounds.changes import ChangeAttacker, Lies
 from p2pnode.testbed.simulation.invariants import Violation

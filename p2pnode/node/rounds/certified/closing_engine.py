@@ -4,22 +4,12 @@ from collections.abc import Collection, Iterable, Sequence
 
 from p2pnode.node.delays import Straggler
 from p2pnode.node.engine import Engine, Phase, Waiting
-from p2pnode.node.events import (
-    Action,
-    ChangeDecided,
-    Compute,
-    Connected,
-    Disconnected,
-    Event,
-    Finish,
-    Started,
-    TimerExpired,
-    VectorIncomplete,
-)
+from p2pnode.node.events import Action, ChangeDecided, Compute, Disconnected, Event, TimerExpired, VectorIncomplete
 from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import PeerMoved, Removed, RoundEvent
+from p2pnode.protocols.steps.effects import Connected, Finish, Started
 from p2pnode.storage.vector_store import Admission
 
 _FINISH = Compute(Finish())

@@ -12,13 +12,14 @@ from functools import lru_cache
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.findings import unless_bad
-from p2pnode.node.events import Action, Event, Started
+from p2pnode.node.events import Action, Event
 from p2pnode.node.rounds.payloads import recover
 from p2pnode.protocols.effects import Proposal
 from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.protocols.rounds.effects import SendRound, UpdateKept
 from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.protocols.rounds.plan import OPENING, TRAINING
+from p2pnode.protocols.steps.effects import Started
 from p2pnode.testbed.attacks.rounds.delays import LinkAction
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.links import Delivery

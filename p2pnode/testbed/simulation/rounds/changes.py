@@ -28,7 +28,7 @@ from functools import cache, partial
 from typing import Any, TypeAlias
 
 from p2pnode.config.changes import ChangeDocument, applies, next_genesis, succession, unproven
-from p2pnode.node.events import Action, ChangeReceived, Compute, Event, Finish, Leave, OwnerApproves, Received, Started
+from p2pnode.node.events import Action, ChangeReceived, Compute, Event, Leave, OwnerApproves
 from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.protocols.change import STOP_MARGIN, Change, Decision, Stop
 from p2pnode.protocols.effects import Evidence, ReportFault
@@ -39,6 +39,7 @@ from p2pnode.protocols.rounds.effects import PeerMoved, Removed, SendRound, Stat
 from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
 from p2pnode.protocols.rounds.sequence import STUCK_S
+from p2pnode.protocols.steps.effects import Finish, Received, Started
 from p2pnode.testbed.attacks.rounds.changes import ChangeAttacker, Lies
 from p2pnode.testbed.attacks.rounds.delays import LinkAction
 from p2pnode.testbed.simulation.computers import CommittedModel
@@ -51,9 +52,7 @@ from p2pnode.testbed.simulation.rounds.budget import AccountedNetwork, BudgetChe
 from p2pnode.testbed.simulation.rounds.change_invariants import ChangeChecker
 from p2pnode.testbed.simulation.rounds.machine import RoundDisk
 from p2pnode.testbed.simulation.rounds.next_network import NextNetwork
-from p2pnode.testbed.simulation.rounds.proposals import CHANGES as CHANGES
 from p2pnode.testbed.simulation.rounds.proposals import draw_proposal
-from p2pnode.testbed.simulation.rounds.proposals import possible_changes as possible_changes
 from p2pnode.testbed.simulation.scenario import Scenario
 
 AWAY_MAX_S = 3000.0

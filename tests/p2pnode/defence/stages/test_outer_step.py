@@ -2,7 +2,7 @@ import blake3
 import numpy as np
 import pytest
 
-from p2pnode.config.consensus import Consensus
+from p2pnode.config.round_settings import Consensus
 from p2pnode.defence.stages.outer_step import Chunks, OuterStep
 
 LENGTH = 200

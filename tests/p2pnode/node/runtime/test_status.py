@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pnode.arrays.vectors import digest_of
-from p2pnode.config.recipe import Exchange, Recipe
+from p2pnode.config.recipe import Recipe
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.monitoring.situation.state import PeerState
@@ -16,7 +16,7 @@ from p2pnode.network.codec import Done, Have, Want
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.core import NodeCore
 from p2pnode.node.delays import FIRST_S
-from p2pnode.node.events import Connected, Received, Started, UpdateReady, VectorStored
+from p2pnode.node.events import VectorStored
 from p2pnode.node.runtime import status
 from p2pnode.node.runtime.status import NodeStatus
 from p2pnode.node.steps.step_engine import StepEngine
@@ -24,6 +24,8 @@ from p2pnode.outputs.status import NodeStateJson
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import HeaderEcho, Hello, Proposal
 from p2pnode.protocols.header import Slot
+from p2pnode.protocols.steps.effects import Connected, Received, Started, UpdateReady
+from p2pnode.protocols.steps.plan import Exchange
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore

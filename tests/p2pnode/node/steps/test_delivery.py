@@ -5,10 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from p2pnode.config.recipe import build_recipe
-from p2pnode.node.events import Connected, RequestVector, SendTransfer, TimerExpired
+from p2pnode.node.events import RequestVector, SendTransfer, TimerExpired
 from p2pnode.node.steps.delivery import _DEFERRALS_MAX, Delivery
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
+from p2pnode.protocols.steps.effects import Connected
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
 from tests.ideal import signed

@@ -7,11 +7,11 @@ import pytest
 import uvloop
 
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
-from p2pnode.node.events import Received
 from p2pnode.node.runtime import build
 from p2pnode.node.steps import signature_checks as certificate_checks
 from p2pnode.protocols.effects import Certificate
 from p2pnode.protocols.header import SignedHeader, Slot
+from p2pnode.protocols.steps.effects import Received
 from tests.loopback import found_network
 from tests.running_nodes import make, run_all
 

@@ -8,18 +8,7 @@ import torch
 import uvloop
 
 from p2pnode.arrays.vectors import digest_of
-from p2pnode.config.recipe import Exchange, Recipe
-from p2pnode.node.events import (
-    Aggregated,
-    ComputeUpdate,
-    Connected,
-    ModelReady,
-    PruneVectors,
-    Received,
-    Started,
-    UpdateReady,
-    VectorReceived,
-)
+from p2pnode.config.recipe import Recipe
 from p2pnode.node.runtime.build import build_node
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import (
@@ -41,7 +30,19 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import PeerId, SigningRequest, Slot
+from p2pnode.protocols.steps.effects import (
+    Aggregated,
+    ComputeUpdate,
+    Connected,
+    ModelReady,
+    PruneVectors,
+    Received,
+    Started,
+    UpdateReady,
+    VectorReceived,
+)
 from p2pnode.protocols.steps.meeting import RESERVED_STEPS_MAX
+from p2pnode.protocols.steps.plan import Exchange
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.testbed.attacks.byzantine_node import RECORDED_MAX, REPLAYED, ByzantineNode, byzantine

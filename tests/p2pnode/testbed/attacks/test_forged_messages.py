@@ -5,10 +5,9 @@ from typing import get_args
 
 import pytest
 
-from p2pnode.config.recipe import Exchange, Recipe
-from p2pnode.config.recipe_templates import BROADCASTS
+from p2pnode.config.recipe import Recipe
 from p2pnode.network.codec import decode, encode
-from p2pnode.node.events import CommitModel, Received, Started, UpdateReady, VectorReceived
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.effects import (
     AcceptVector,
     Aggregate,
@@ -24,6 +23,8 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import SignedHeader, Slot
+from p2pnode.protocols.steps.effects import CommitModel, Received, Started, UpdateReady, VectorReceived
+from p2pnode.protocols.steps.plan import Exchange
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.testbed.attacks.forged_messages import false_evidence, forgeries
 from tests import ideal

@@ -4,9 +4,10 @@ import numpy as np
 import pytest
 
 from p2pnode.network.codec import Have, Want
-from p2pnode.node.events import Received, TransferMessage, VectorSend
+from p2pnode.node.events import TransferMessage, VectorSend
 from p2pnode.protocols.effects import Echo, HeaderEcho, Hello, Proposal, Ready, WitnessReport
 from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.protocols.steps.effects import Received
 from p2pnode.testbed.simulation.diagram import diagram
 from p2pnode.testbed.simulation.links import Delivery
 from tests.ideal import JUNK, signed

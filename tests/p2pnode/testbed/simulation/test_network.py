@@ -8,9 +8,10 @@ from itertools import pairwise, product
 import pytest
 import torch
 
-from p2pnode.node.events import Compute, ComputeUpdate, Finish, Received, TransferMessage, VectorSend
+from p2pnode.node.events import Compute, TransferMessage, VectorSend
 from p2pnode.protocols.effects import Hello, Proposal, Send, SendAll
 from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.steps.effects import ComputeUpdate, Finish, Received
 from p2pnode.testbed.attacks.byzantine_node import ByzantineNode
 from p2pnode.testbed.simulation import network as simulated
 from p2pnode.testbed.simulation.invariants import Violation

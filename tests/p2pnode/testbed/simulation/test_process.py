@@ -3,11 +3,19 @@
 import numpy as np
 import pytest
 
-from p2pnode.node.events import CommitModel, ComputeUpdate, Finish, Received, Started, UpdateReady, VectorReceived
 from p2pnode.protocols.effects import AcceptVector, Proposal, ReportFault, SendAll, SendVector, WitnessReport
 from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.protocols.steps.effects import (
+    CommitModel,
+    ComputeUpdate,
+    Finish,
+    Received,
+    Started,
+    UpdateReady,
+    VectorReceived,
+)
 from p2pnode.testbed.simulation.process import Disk, OneBroadcast
 from p2pnode.testbed.simulation.scenario import one_broadcast
 from tests.ideal import digest, header, party, sign, signed
