@@ -89,6 +89,8 @@ _FOUNDERS = tuple(f"p2pnode {name}" for name in ("testnet", "invite", "next prop
 _IN_FULL = "p2pnode next propose"
 """The command whose whole description is printed. For the others, a tutorial or a how-to says the rest."""
 
+_JSON = "`--json`"
+
 _OF_A_RUN = " Each run has its own."
 
 
@@ -156,6 +158,8 @@ def _commands(commands: Mapping[str, Any]) -> Iterator[str]:
     shared = {key: item for (key, item), count in reversed(uses.most_common()) if count > 1}  # the most common wording
     of_networks = {key: item for key, item in shared.items() if all(items[one].get(key) == item for one in _FOUNDERS)}
     described: dict[tuple[str, str], str] = {}
+    plain = [name for name, of_command in items.items() if _JSON not in dict(of_command.values())]
+    yield f"Every command takes {_JSON}, except {', '.join(_code(name.removeprefix('p2pnode ')) for name in plain)}."
     for name, command in commands.items():
         paragraphs = command.help.partition("\n\nExample")[0].split("\n\n")
         yield f"### {name}"
@@ -167,6 +171,7 @@ def _commands(commands: Mapping[str, Any]) -> Iterator[str]:
         if name in _FOUNDERS:
             yield "It takes all [options of a network](#options-of-a-network)."
             common = {key: flag for key, flag in common.items() if key not in of_networks}
+        common = {key: flag for key, flag in common.items() if flag != _JSON}
         if common:
             yield f"[Shared](#shared-parameters): {' '.join(common.values())}"
     yield "### Shared parameters"

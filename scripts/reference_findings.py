@@ -1,17 +1,10 @@
 """Writes the tables of codes in docs/reference/findings.md. The text before them is written by hand.
 
-Each code of a finding has its meaning in `_BLOCKS`, so no node loads these words. If the docstring of a check or the
-fixed text of a finding already says it, the row takes it from there. `tests/test_finding_codes.py` fails if the source
-has a code that no row has, or the other way round.
+Each code of a finding has its meaning in `_BLOCKS`, so no node loads these words. `tests/test_finding_codes.py` fails
+if the source has a code that no row has, or the other way round.
 """
 
-import re
 from pathlib import Path
-from types import ModuleType
-
-from p2pnode.findings import Finding
-from p2pnode.integrations import options
-from p2pnode.loop.checks import constants, outsiders, replaced, zeros
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference" / "findings.md"
 
@@ -33,17 +26,6 @@ def codes() -> list[str]:
 def _table(rows: list[Row]) -> str:
     lines = (f"| {', '.join(f'`{code}`' for code in named)} | {meaning} |" for *named, meaning in rows)
     return "\n".join(["| code | meaning |", "| --- | --- |", *lines])
-
-
-def _check(code: str, module: ModuleType) -> Row:
-    """Return the row of a check, whose module's docstring begins with "Reports that"."""
-    summary = " ".join((module.__doc__ or "").partition("\n\n")[0].split())
-    return code, summary.removeprefix("Reports that ").removesuffix(".")
-
-
-def _of_option(finding: Finding) -> Row:
-    """Return the row of a warning whose fixed text follows the name of a trainer's option."""
-    return finding.code, re.sub(r"^it ", "the option ", finding.text)
 
 
 _BLOCKS: list[str | list[Row]] = [
@@ -277,68 +259,94 @@ _BLOCKS: list[str | list[Row]] = [
         ("run.this-node-is-byzantine", "run.data-poisoned", "the node attacks or has poisoned data, for a test"),
     ],
     "## Warnings of `attach` and its callbacks",
-    "In the log, all of these have the `event` `not as set up`.",
+    "In the log, all of these have the `event` `not as set up`. Each one's text has the details and the remedy.",
     [
-        ("attach.weights-replaced", "the network's initial weights replace weights that seem trained"),
-        ("attach.constants-differ", "a buffer or another constant of the model differs from the founder's"),
-        _check("attach.constant-changes", constants),
-        ("attach.rounded-to-float32", "each round rounds the model's float64 parameters"),
-        _check("attach.zeros-not-kept", zeros),
-        ("attach.stale-copy", "a copy of the model keeps its weights, while the model takes the network's"),
-        _check("attach.other-model-trains", replaced),
-        _check("attach.parameters-outside-model", outsiders),
         (
-            "attach.optimizer-keeps-weights",
-            "the optimizer has a copy of the weights, which the peers' updates do not reach",
-        ),
-        (
+            "attach.weights-replaced",
             "attach.late-changes-replaced",
-            "the final model replaces what the script changed after its last counted step",
+            "attach.checkpoint-weights-replaced",
+            "attach.rounded-to-float32",
+            "attach.zeros-not-kept",
+            "the network's weights replace or round what the script has set",
         ),
-        ("attach.already-finished", "the network had finished before the script started"),
         (
+            "attach.constants-differ",
+            "attach.constant-changes",
+            "a buffer or a frozen parameter differs from the founder's, or training changes it",
+        ),
+        (
+            "attach.stale-copy",
+            "attach.optimizer-keeps-weights",
+            "the peers' updates do not reach a copy of the weights",
+        ),
+        (
+            "attach.other-model-trains",
+            "attach.parameters-outside-model",
+            "the script trains weights that the members do not get",
+        ),
+        (
+            "attach.already-finished",
             "attach.too-few-rounds",
             "attach.steps-undone",
             "attach.trainer-stopped",
-            "the network ends before the script: this is foreseen at the start, later steps are undone, or Lightning "
-            "is asked to stop",
+            "attach.site-removed",
+            "the run ends for this site before its script does",
         ),
-        ("attach.schedule-cut-short", "this slow site took less than 90% of its planned steps"),
-        ("attach.loop-ended-early", "the script ended before the network, and its node stays without updates"),
+        (
+            "attach.loop-ended-early",
+            "attach.loop-idle",
+            "attach.schedule-cut-short",
+            "attach.stops-alone",
+            "the script has ended early, pauses, or is too slow for its planned steps",
+        ),
         (
             "attach.steps-beyond-plan",
-            "the loop trains on after its `steps=`, which `network.global_step` never exceeds",
+            "attach.steps-unforeseen",
+            "attach.batch-size-reduced",
+            "the script takes other steps than the network has planned",
         ),
-        ("attach.loop-idle", "the node has counted no optimizer step for 60 seconds"),
-        ("attach.optimizer-not-resumed", "the model resumes in a later round, but optimizer, schedule or data may not"),
-        ("attach.rate-differs", "after a restart or missed rounds, the schedule is not where the peers' are"),
-        ("attach.site-removed", "the members removed this site during the run"),
-        ("attach.validates-own-weights", "a validation gets this site's own weights, and not the common model"),
-        ("attach.common-model-changed", "the script wrote to the weights while the model had the common ones"),
         (
+            "attach.optimizer-not-resumed",
+            "attach.rate-differs",
+            "after a restart or missed rounds, optimizer, schedule or data may lag",
+        ),
+        (
+            "attach.validates-own-weights",
             "attach.common-model-not-kept",
             "attach.common-model-not-yet-kept",
-            "with `show_common=False`, `common_model()` has this site's own weights: of a sharded model, or until the "
-            "next round",
+            "a validation gets the site's own weights, not [the common model](attach.md#validation-and-checkpoints)",
+        ),
+        (
+            "attach.common-model-changed",
+            "attach.metrics-not-of-final-model",
+            "the script has written to the common or the final model",
         ),
         (
             "attach.evaluation-failed",
             "attach.initial-loss-not-finite",
             "attach.loss-not-finite",
             "attach.no-test-data",
-            "the evaluation for a score raised an exception, gave a loss that is not finite, or had 0 samples",
+            "attach.score-too-late",
+            "an evaluation gave no usable score",
         ),
-        ("attach.score-too-late", "with `--overlap`, a score came after its round's update had left"),
-        ("attach.metrics-not-of-final-model", "the script reported metrics after it had changed the final model"),
         (
             "attach.held-out-data-seen",
             "the finished network's model has probably trained on the script's held-out data",
         ),
         (
             "attach.best-not-kept",
+            "attach.best-not-saved",
             "attach.no-early-stopping",
-            "the script keeps its best model or stops early, but the network does not",
+            "attach.stopping-option-ignored",
+            "the network does not keep the best model, or stop early, as the script asks",
         ),
+        (
+            "attach.metric-not-scored",
+            "attach.judged-by-other-metric",
+            "attach.validation-without-loss",
+            "the network cannot judge by the monitored metric, or by a loss",
+        ),
+        ("attach.schedule-follows-common-model", "a schedule that waits for a plateau sees the last round's model"),
         (
             "attach.scaler-unused",
             "attach.balanced-loss-unused",
@@ -347,35 +355,15 @@ _BLOCKS: list[str | list[Row]] = [
         (
             "attach.class-shares-unknown",
             "attach.class-counts-limited",
-            "the network does not know the shares of the classes, or counts other ones than the sites report",
-        ),
-        (
             "attach.samples-unknown",
-            "the network weights sites by their samples, and the script has not given their number",
+            "the network lacks or limits the numbers of samples or the shares of the classes",
         ),
         (
             "attach.settings-unused",
             "attach.cannot-compare",
             "attach.no-overlap",
-            "a training setting or `compare` in `node.toml` has no effect on your loop, or `--overlap` has none on a "
-            "sharded model",
+            "a setting has no effect on this script",
         ),
-    ],
-    "The callbacks also give these warnings. All but the last begin with the trainer's option.",
-    [
-        _of_option(options.RESUMES),
-        _of_option(options.STEPS),
-        _of_option(options.SHRINKS),
-        _of_option(options.STOPS_ALONE),
-        ("attach.stopping-option-ignored", "the network stops early by its own rule, which ignores the option"),
-        ("attach.schedule-follows-common-model", "a schedule that waits for a plateau sees the last round's model"),
-        ("attach.best-not-saved", "the checkpoint callback has not saved the network's best model"),
-        (
-            "attach.metric-not-scored",
-            "attach.judged-by-other-metric",
-            "the network has no score for the monitored metric, or judges by another",
-        ),
-        ("attach.validation-without-loss", "the validation has no loss, so the network judges by the monitored metric"),
     ],
 ]
 """The headings, paragraphs and tables of the page."""
