@@ -10,7 +10,6 @@ _ROWS: tuple[tuple[str, ...], ...] = (
     ("run.left-the-gpu", "correct that error, or choose the CPU as `device` in node.toml"),
     ("run.data", "run.inputs-differ", "run.statistics-differ", "run.sites-differ", _COMPARE),
     (
-        "run.weak-rule",
         "run.weak-secrecy",
         "run.weights-slow-learning",
         "run.weight-capped",

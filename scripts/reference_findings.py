@@ -174,7 +174,6 @@ _BLOCKS: list[str | list[Row]] = [
         ("run.inputs-differ", "the inputs of a member's first BatchNorm layer differ tenfold from the median site's"),
         ("run.data", "run.statistics-differ", "this site's data are doubtful, or they and a peer's are unlike"),
         (
-            "run.weak-rule",
             "run.weak-secrecy",
             "run.weights-slow-learning",
             "run.weight-capped",

@@ -50,7 +50,7 @@ def codes_of(call, module):
 
 
 def test_reference_lists_every_code_and_no_other():
-    codes = {"peer"}  # of `doctor`, by `partial`
+    codes = {"peer", "command.refused", "command.failed"}  # by `partial`, and by a conditional expression
     for path in {path.resolve() for folder in ("p2pnode", "protocols") for path in (ROOT / folder).rglob("*.py")}:
         calls = (node for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))) if isinstance(node, ast.Call))
         codes.update(code for call in calls for code in codes_of(call, path.stem))
