@@ -466,7 +466,7 @@ class Genesis(NetworkFields):
             network=self.network.hex(),
             steps=self.first_step,
             first=self.first_network.hex(),
-            planned=self.previous and self.previous.planned,
+            planned=None if self.previous is None else self.previous.planned,
             upgrade=True,
         )
         if self.left_out is not None:

@@ -96,9 +96,9 @@ def _last_change(genesis: Values) -> int:
     if recipe["name"] != "consensus":
         rotates = (recipe["rule"] or "").endswith(("rotated-trimmed-mean", "judged-trimmed-mean"))
         return 7 if rotates else 2 if genesis.get("certify") else 1
-    if recipe.get("secure_aggregation") and not recipe.get("shared_noise"):
-        return 8
-    return 6 if genesis["training"].get("newton") else 5
+    if genesis["training"].get("newton"):
+        return 6
+    return 8 if recipe.get("secure_aggregation") and not recipe.get("shared_noise") else 5
 
 
 _STEPS: tuple[Callable[[Values], Values | None], ...] = (_to_revision_9,)

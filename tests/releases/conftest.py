@@ -10,7 +10,8 @@ that stopped in their second run, and in `cox` a certified Cox model. ec9eb0ee h
 keeps accounts; `trimmed`, five members with that recipe's default rule; and in `study` a finished logistic regression.
 d84338d4 has `rotated`, five members of `trimmed` with the rotated rule and a cooldown; `adam`, four of `consensus`; and
 in `failed` one home whose run has failed, with its log. fab99b31 has `sized`, four members of `consensus` with Adam;
-`chain`, five of `trimmed` with `int4`; and `masks`, five with secure aggregation and tensor sizes.
+`chain`, five of `trimmed` with `int4`; and `masks`, five with secure aggregation and tensor sizes. 485df072 has
+`judged` and `trimmed`, with its defaults, and in `rolled` a finished run that was rolled back.
 """
 
 import re
@@ -44,6 +45,7 @@ def network(release):
         "ec9eb0ee": "memory",
         "d84338d4": "adam",
         "fab99b31": "sized",
+        "485df072": "judged",
     }
     return usual.get(release)
 

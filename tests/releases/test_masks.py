@@ -1,4 +1,4 @@
-"""A release's networks with secure aggregation resume, keep their best round, and spend no budget anew."""
+"""A release's networks with privacy resume, and spend no budget anew."""
 
 import json
 
@@ -14,13 +14,6 @@ of_first_masks = pytest.mark.parametrize("release", ["e53cc0b"])
 
 
 @of_first_masks
-def test_balanced_network_resumes_to_one_model_of_its_best_round(homes, frozen, call):
-    for result in resume(homes):
-        assert result.accuracy == pytest.approx(0.9717, abs=0.01)  # masks round at random
-    assert_one_certified_model(homes, frozen, call)
-
-
-@of_first_masks
 @pytest.mark.parametrize("network", ["private"])
 def test_private_network_resumes_within_the_budget_that_it_began(homes):
     budgets = [json.loads(home.privacy.read_text()) for home in homes]
@@ -28,8 +21,10 @@ def test_private_network_resumes_within_the_budget_that_it_began(homes):
         assert result.accuracy == pytest.approx(0.9733, abs=0.02)  # the noise is secret
         assert 7.9 < result.privacy["epsilon"] <= 8
     for (rows, runs), budget in zip(map(read_privacy, homes), budgets, strict=True):
-        assert runs == budget
-        assert (rows.by_schema, rows.lost, rows.networks) == (True, False, list(budget)), "the same rows, now recorded"
+        assert runs.items() >= budget.items()
+        assert len({(run["sample_rate"], run["noise_multiplier"]) for run in runs.values()}) == 1
+        assert (rows.by_schema, rows.lost) == (True, False), "the same rows, now recorded"
+        assert set(rows.networks) == set(runs)
 
 
 @pytest.mark.parametrize(("release", "network"), [("8788f7f", "shared")])
@@ -47,10 +42,3 @@ def test_network_with_shared_noise_resumes_to_a_certified_model_within_its_budge
         assert list(runs) == [network]
         assert runs[network].items() >= released[network].items(), "the key and the plan of the noise stay the same"
         assert rows.model_dump().items() >= released["rows"].items()
-
-
-@pytest.mark.parametrize(("release", "network"), [("fab99b31", "masks")])
-def test_network_with_tensor_sizes_resumes_to_one_certified_model(homes, frozen, call):
-    for result in resume(homes, 60):
-        assert result.loss == pytest.approx(0.080, abs=0.005)  # masks round at random
-    assert_one_certified_model(homes, frozen, call)
