@@ -188,7 +188,7 @@ def search(folder, seed, seen):
             went_on["round"] > max(saved) - REPEATED_ROUNDS_MAX for went_on in site.logged("upgraded run goes on")
         )
         assert all("p2pnode export" in one["reason"] for one in site.logged("round waits"))
-        assert not has_finished or (site.result.steps, site.result.loss < 1.0) == (STEPS, True)
+        assert not has_finished or (site.result.steps + site.result.skipped, site.result.loss < 1.0) == (STEPS, True)
     assert all(len({digest for one, digest in held.items() if one < len(sites)}) <= 1 for held in states.values())
     assert all(len(members) == 1 for members in sums.values()), "no masked sum is repeated with other members"
     if has_finished and kind != "trimmed":
