@@ -213,6 +213,7 @@ _BLOCKS: list[str | list[Row]] = [
             "run.state-fetched",
             "this site is slow, was away, or needs its peers' state",
         ),
+        ("run.upgraded", "run.round-waits", "a run of an earlier release [goes on, or waits for sites](../upgrade.md)"),
         ("run.states-differ", "the members computed different states, and it is not known which is right"),
         ("run.miscalculated", "this node computed a wrong state"),
         ("run.fault", "run.banned", "run.no-proof-of-a-change", "a peer broke the protocol"),

@@ -440,7 +440,8 @@ class Tied:
 class Blocked:
     """The effect that asks the caller to stop the member, because no set of updates can meet its conditions."""
 
-    reason: str
+    cause: str
+    remedy: str
 
 
 @dataclass(frozen=True, slots=True)

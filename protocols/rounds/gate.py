@@ -13,7 +13,8 @@ from p2pnode.protocols.header import Digest, PeerId, Slot
 class Objection(NamedTuple):
     """The reason why a member rejects a set of updates. It `is_final` if no further update can change that."""
 
-    reason: str
+    cause: str
+    remedy: str
     is_final: bool = False
 
 

@@ -491,7 +491,8 @@ class Rounds:
             if (objection := current.ballots.objection) is None:
                 self._emit(current.sign_list())
             elif self._waits.is_over(Wait.GATE, STUCK_S):
-                self._once(Blocked(objection.reason) if objection.is_final else Notice("round waits", objection.reason))
+                cause, remedy, is_final = objection
+                self._once(Blocked(cause, remedy) if is_final else Notice("round waits", f"{cause}. Remedy: {remedy}"))
         return Cause.LISTED if current.listed else None
 
     def _vote(self, now: float) -> Cause | None:

@@ -59,7 +59,8 @@ class UpgradeGate:
             return None
         return Objection(
             f"before the upgrade, round {slot.step + 1} has summed the masked updates of {', '.join(summed)}. A sum of "
-            f"other sites would reveal an update. Remedy: upgrade and start these sites. Or else {self._otherwise}"
+            "other sites would reveal an update",
+            f"upgrade and start these sites. Or else {self._otherwise}",
         )
 
     def _to_handover(self, slot: Slot, updates: Mapping[PeerId, Digest]) -> Objection | None:
@@ -73,5 +74,5 @@ class UpgradeGate:
         stopped = ", ".join(f"{name} after round {claim.position.step}" for name, claim in sorted(claims.items()))
         cause = f"the run goes on once {self._genesis.f + 1} sites hold the same recent model. They stopped: {stopped}"
         if len(claims) < len(self._names):
-            return Objection(f"{cause}. Remedy: upgrade and start the other sites. Or else {self._otherwise}")
-        return Objection(f"{cause}. Remedy: {self._otherwise}", is_final=chosen is None)
+            return Objection(cause, f"upgrade and start the other sites. Or else {self._otherwise}")
+        return Objection(cause, self._otherwise, is_final=chosen is None)
