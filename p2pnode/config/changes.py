@@ -185,7 +185,8 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int, *, decided
         "previous": previous.model_dump(),
         "members": _members(genesis, change),
     }
-    changed = Genesis.checked(values, "the change")
+    # An honest member has checked a decided change against the rule, which a verifier of certificates may not have.
+    changed = check(Genesis, values, "the change") if decided else Genesis.checked(values, "the change")
     _require_noise(genesis, changed)
     _require_same_trust(genesis, changed, change.remove if decided else change.proven)
     _require_holders(changed, len(genesis.members) - len(change.remove) - _renewed(genesis, change))
@@ -312,7 +313,7 @@ def _require_changeable(genesis: Genesis) -> None:
             remedy=_next_run(genesis),
             code="change.too-few-members",
         )
-    recipe, needed = genesis.resolved_recipe, honest_majority_quorum(genesis.f)
+    recipe, needed = genesis.outline, honest_majority_quorum(genesis.f)
     if any(exchange.quorum(genesis.committee) < needed for exchange in recipe.exchanges):
         raise ConfigError(
             f"{recipe.name}: a step may wait for {needed - 1} members only, so some could take it after the change",
@@ -393,7 +394,7 @@ def _require_same_trust(genesis: Genesis, changed: Genesis, liars: Collection[st
 def _require_holders(changed: Genesis, staying: int) -> None:
     """Check that new members can get the common state: they take it only if f+1 members vouch for it."""
     needed = changed.committee.ready_amplification_quorum
-    if changed.resolved_recipe.consensus is not None and staying < needed:
+    if changed.outline.consensus is not None and staying < needed:
         raise ConfigError(
             f"the change: {needed} members must vouch for the model to the new ones, and {staying} would stay as they "
             "are",

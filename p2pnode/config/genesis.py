@@ -164,7 +164,11 @@ class RecipeSettings(RecipeFields):
 
     def with_stated_collusion(self, committee: Committee) -> Self:
         """These settings with the t of these members, so that no change of members can lower it."""
-        return self.model_copy(update={"collusion": self.recipe(committee).collusion or None})
+        return self.model_copy(update={"collusion": self.outline(committee).collusion or None})
+
+    def outline(self, committee: Committee) -> Recipe:
+        """The recipe with its default rule in place of the stated one. Resolving it imports no plug-in."""
+        return self.model_copy(update={"rule": None}).recipe(committee, guarded=False)
 
     def recipe(self, committee: Committee, *, guarded: bool = True) -> Recipe:
         """The recipe with all options resolved.
@@ -436,8 +440,7 @@ class Genesis(NetworkFields):
 
     @property
     def outline(self) -> Recipe:
-        """The recipe with its default rule in place of the stated one. Resolving it imports no plug-in."""
-        return self.recipe.model_copy(update={"rule": None}).recipe(self.committee, guarded=False)
+        return self.recipe.outline(self.committee)
 
     @property
     def network(self) -> bytes:
@@ -455,11 +458,7 @@ class Genesis(NetworkFields):
         return self.previous is not None and self.previous.upgrade
 
     def upgraded(self) -> "Genesis":
-        """Returns the network that replaces this outdated one. Every member derives the same.
-
-        Raises:
-            ConfigError: if today's rules do not cover it.
-        """
+        """Returns the network that replaces this outdated one. Every member derives the same."""
         values = upgrades.upgraded(self.model_dump())
         assert values is not None
         values["previous"] = PreviousEpoch(
@@ -471,7 +470,7 @@ class Genesis(NetworkFields):
         )
         if self.left_out is not None:
             values["left_out"] = self.left_out.model_copy(update={"recipe": self.left_out.recipe or self.recipe})
-        return Genesis.checked(values, "the upgraded genesis")
+        return check(Genesis, values, "the upgraded genesis")
 
     @property
     def up_to_date(self) -> "Genesis":
@@ -481,7 +480,7 @@ class Genesis(NetworkFields):
     @property
     def ends_certified(self) -> bool:
         """Whether the members end with one model, and sign it."""
-        return self.certify or self.resolved_recipe.consensus is not None
+        return self.certify or self.outline.consensus is not None
 
     @property
     def has_estimates(self) -> bool:
@@ -539,6 +538,17 @@ class Genesis(NetworkFields):
 
     def save(self, path: Path) -> None:
         path.write_text(self.text, encoding="utf-8")
+
+    @classmethod
+    def read(cls, path: Path) -> "Genesis":
+        """Read a genesis file to verify what its members signed. That needs no rule, which may be a member's own code.
+
+        Raises:
+            ConfigError: if the file is missing, or a value is wrong.
+        """
+        values = read_json(path)
+        stored.GENESIS.refuse_newer(values.get("version"), path)
+        return check(cls, values, path)
 
     @classmethod
     def load(cls, path: Path) -> "Genesis":

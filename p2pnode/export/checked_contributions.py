@@ -51,7 +51,7 @@ def contradiction(record: Contributions, digest: str, networks: Sequence[Genesis
         networks: the genesis of each known network of the run, in their order, up to the one that signed the model.
     """
     last = networks[-1]
-    recipe, steps = last.resolved_recipe, last.training.steps
+    recipe, steps = last.outline, last.training.steps
     members = [member.name for member in last.members]
     if (record.model, record.network) != (digest, last.network.hex()):
         return "it is of another model"

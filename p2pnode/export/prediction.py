@@ -89,7 +89,7 @@ def predict(
     if not isinstance(module, nn.Module | None):
         raise TypeError(f"module must be a torch.nn.Module, and not a {type(module).__name__}")
     if genesis is not None:
-        _verify(path, Genesis.load(Path(genesis)))
+        _verify(path, Genesis.read(Path(genesis)))
     files = _complete_set(path)
     metadata = weights.read_metadata(set_files.weights_in(path))
     name, has_statistics = metadata.get("task"), bool(read_metadata(metadata, path)[1].centre)

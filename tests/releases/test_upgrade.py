@@ -1,10 +1,12 @@
 """An unfinished run of each release goes on under today's rule, and no crash during its upgrade loses anything."""
 
 import json
-from contextlib import closing
+from io import BytesIO
 
 import pytest
+import torch
 import uvloop
+from torch.utils._pytree import tree_leaves
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
@@ -47,6 +49,11 @@ RUNS = {
 OUTDATED = [run for run, (rule, _) in RUNS.items() if rule]
 
 
+def tensors_in(saved):
+    state = torch.load(BytesIO(saved.tobytes()), weights_only=True)
+    return [leaf.tolist() for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor)]
+
+
 def opened(home):
     return open_run(home, NodeConfig.load(home.config), LogBook())
 
@@ -78,12 +85,11 @@ def test_run_goes_on_where_it_stopped_and_ends_as_well(homes, frozen, call, rele
 @pytest.mark.parametrize(("release", "network"), [("d84338d4", "adam")])
 def test_upgrade_keeps_model_optimizer_and_scores(homes):
     old = load_checkpoint(homes[0].checkpoint, Genesis.load(homes[0].genesis).network).tensors
-    with closing((node := make(homes[0])).signer):
-        replica = node.worker.replica
-        now = {name: tensor.numpy() for name, tensor in replica.learner.local_state().items()}
-        now |= replica.update.common_state() | node.worker.scores.own_state()
-    for name in ("model", "outer_momentum", "optimiser"):
+    replica = (node := make(homes[0])).worker.replica
+    now, optimizer = replica.update.common_state(), replica.learner.local_state()["optimiser"].numpy()
+    for name in ("model", "outer_momentum"):
         assert now[name].tobytes() == old[name].tobytes(), name
+    assert tensors_in(optimizer) == tensors_in(old["optimiser"]) != []
     assert list(node.worker.scores.record.rounds) == [0, 10, 20]
     assert old["accounts"].any()
     assert not now["accounts"].any(), "today's rule would misread those of the former one"

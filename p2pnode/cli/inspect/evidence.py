@@ -7,12 +7,10 @@ import typer
 
 from p2pnode.cli.console import print_result
 from p2pnode.cli.options import AsJson
-from p2pnode.config.genesis import Genesis, read_json
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import SignatureVerifier
-from p2pnode.config.settings import check
 from p2pnode.errors import P2PNodeError, WireError
 from p2pnode.legacy.formats import EVIDENCE
-from p2pnode.legacy.genesis import GENESIS
 from p2pnode.network.codec import decode_evidence
 from p2pnode.system.network_name import network_name
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_bytes
@@ -30,9 +28,7 @@ def verify_evidence(
 
     Only the network's genesis is needed.
     """
-    values = read_json(genesis)
-    GENESIS.refuse_newer(values.get("version"), genesis)
-    network = check(Genesis, values, genesis)  # without the recipe, whose rule may be in a member's file
+    network = Genesis.read(genesis)
     keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in network.members])
     data = read_bytes(file, RECORD_FILE_BYTES_MAX, "name an evidence file")
     EVIDENCE.refuse_newer_mark(data, file)

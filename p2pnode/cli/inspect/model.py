@@ -207,7 +207,7 @@ def verify_model(
     from p2pnode.export.checked_set import checked_set, has_set
     from p2pnode.node.rounds.certified.certificate import verify_model as verify
 
-    network = Genesis.load(genesis)
+    network = Genesis.read(genesis)
     found = verify(file, network, certificate)
     _require_expected(file, found.left_out, without or network.left_out_name)
     checked = checked_contributions(file, network, certificate)

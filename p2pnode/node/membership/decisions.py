@@ -88,6 +88,7 @@ def enter(home: Home, genesis: Genesis, decision: Decision) -> Genesis:
     ended = ChangeDocument.decode(decision.change.document, "a change of the network").network
     genesis = next((one for one in replaced_networks(home, genesis) if one.network.hex() == ended), genesis)
     following = successor(genesis, decision)
+    following.recipe.recipe(following.committee)  # It raises if no theorem covers the rule in that network.
     leave(home, genesis, following, decision)
     return following
 

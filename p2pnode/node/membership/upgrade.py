@@ -24,8 +24,9 @@ def upgrade(home: Home, genesis: Genesis, log: Log) -> Genesis:
     """
     while genesis.is_outdated and not ended_outdated(home, genesis):
         following = genesis.upgraded()
+        reason = _what_changes(genesis, following)  # It resolves the new rule, so it fails before any file changes.
         leave(home, genesis, following)
-        log.warning("run upgraded", code="run.upgraded", reason=_what_changes(genesis, following))
+        log.warning("run upgraded", code="run.upgraded", reason=reason)
         genesis = latest_genesis(home, following)
     return genesis
 

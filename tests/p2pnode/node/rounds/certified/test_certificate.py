@@ -46,6 +46,17 @@ def file(tmp_path):
     return path
 
 
+def test_verifier_needs_no_rule_even_after_an_upgrade(file, call):
+    """The rule is a member's own code, and the genesis is outdated because it states no revision."""
+    recipe = GENESIS.recipe.model_copy(update={"name": "trimmed", "rule": "mine@" + "0" * 16})
+    first = GENESIS.model_copy(update={"version": 2, "certify": True, "recipe": recipe})
+    first.save(genesis := file.with_name("genesis.json"))
+    last = first.upgraded().network
+    signed = {name: KEYS[name].sign(seal(last, 3, MANIFEST.digest).statement).hex() for name in "abd"}
+    Certificate(network=last.hex(), manifest=MANIFEST, signatures=signed, changes={}).save(beside(file))
+    assert call("verify-model", file, "--genesis", genesis)[0] == 0
+
+
 def test_command_names_the_signers_and_what_they_did_not_sign(file):
     GENESIS.save(genesis := file.with_name("genesis.json"))
     command = ["verify-model", str(file), "--genesis", str(genesis)]
