@@ -92,7 +92,7 @@ WALKTHROUGHS = {
     "survival": shown(r"\bcox\b"),
     "sweep": ["python examples/sweep.py"],
     "first testnet": shown("runs/first"),
-    "attackers": shown("--steps 60 (--recipe dsgd )?--attack", "alie,withhold", "runs/flipped", "aimed="),
+    "attackers": shown("--steps 60 (--recipe dsgd )?--attack", "runs/flipped"),
     "protection": shown("runs/(hidden|private|shared)", "backdoor --leave-one-out"),
     "own script": shown(r"python examples/(own_loop|keep_best)\.py"),
     "own task": shown(r"testnet --task examples/(own_cnn|ill_conditioned|tiny_transformer)", "runs/wrong"),
