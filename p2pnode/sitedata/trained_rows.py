@@ -5,7 +5,8 @@ new test row may be that row, and only the test rows of the previous start are s
 """
 
 import base64
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Annotated, Any, Self, TypeAlias
 
 import numpy as np
@@ -34,12 +35,18 @@ class Split:
     Args:
         idle: rows that it neither trains nor tests on.
         copies: whether a test row with another mark equals a training row in all that the network reads.
+        reading: how the site's table was read, as in `Cells.reading`. It is empty for other data.
     """
 
     trained: Marks
     tested: Marks
     idle: Marks
     copies: bool = False
+    reading: Mapping[str, str | int] = field(default_factory=dict)
+
+    def has_all(self, marks: Marks) -> bool:
+        """Returns whether each of these marks belongs to a row of the data."""
+        return bool(np.isin(marks, np.concatenate([self.trained, self.tested, self.idle])).all())
 
 
 def _packed(marks: Marks) -> str:
@@ -64,6 +71,7 @@ class TrainedRows(Settings):
         lost: whether a run trained without marks, on data that have changed since.
         trained: their marks, in base64.
         unseen: the marks of the latest test rows, if the home was sure that no run had trained on them.
+        reading: how the table was read when the home last recognised its rows. Another reading may give other marks.
     """
 
     by_schema: bool = False
@@ -71,6 +79,7 @@ class TrainedRows(Settings):
     lost: bool = False
     trained: Annotated[str, AfterValidator(_require_packed)] = ""
     unseen: Annotated[str, AfterValidator(_require_packed)] = ""
+    reading: dict[str, str | int] = {}  # noqa: RUF012
 
     def doubt(self, split: Split | None, others: set[str]) -> tuple[str, str] | None:
         """Why a private run may have trained on a test row, and the remedy; None if the home is sure that none has.
@@ -90,20 +99,23 @@ class TrainedRows(Settings):
         if np.isin(split.tested, earlier).any():
             remedy = "keep the test data, group and test_share of the earlier runs, or give new rows as test_table"
             return "a private run has trained on some test rows", remedy
-        present = np.concatenate([split.trained, split.tested, split.idle])
-        if np.isin(earlier, present).all() or np.isin(split.tested, _unpacked(self.unseen)).all():
+        if split.has_all(earlier) or np.isin(split.tested, _unpacked(self.unseen)).all():
             return None
         remedy = "restore the earlier rows with all their columns; new rows may be added"
+        if changed := [f"{key} {value!r}" for key, value in self.reading.items() if split.reading.get(key) != value]:
+            remedy += f". The table is now read differently; those runs read it with {', '.join(changed)}"
         return "rows that a private run trained on are gone or changed, and may now be test rows", remedy
 
     def after(self, split: Split | None, own: set[str], *, sure: bool) -> Self:
         """The record with the rows of the run that has these networks. Without marks, later runs have a `doubt`."""
         changes: dict[str, Any] = {"networks": sorted({*self.networks} - own), "unseen": ""}
         if split is not None:
-            trained = np.union1d(_unpacked(self.trained), split.trained)
+            trained = np.union1d(earlier := _unpacked(self.trained), split.trained)
             if len(trained) + len(split.tested) <= _MARKS_MAX:
                 unseen = _packed(split.tested) if sure else ""
                 changes = {"networks": sorted({*self.networks} | own), "trained": _packed(trained), "unseen": unseen}
+                if sure or split.has_all(earlier):
+                    changes["reading"] = dict(split.reading)
         return self.model_copy(update=changes)
 
 

@@ -1,5 +1,6 @@
 """A table's rows in the terms of a schema: checked, split into training and test rows, and encoded for the model."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -63,6 +64,7 @@ class _Labelled:
         lots, patients: a number in [0, 1] for each row, and for its patient if the schema has a group.
         marks, idle: of these rows, and of those without a target; empty unless they are needed.
         samples: all rows of the file.
+        reading: as in `Cells`.
     """
 
     rows: Numbers
@@ -72,6 +74,7 @@ class _Labelled:
     idle: Marks
     samples: int
     notes: tuple[str, ...]
+    reading: Mapping[str, str | int]
 
 
 def target_of(schema: DataSchema) -> Column:
@@ -155,7 +158,8 @@ def load_table(
             raise ConfigError(
                 f"{path}: {what} are too few to train and to test", remedy="add rows", code="table.too-few-rows"
             )
-        split = Split(own.marks[order[tested:]], own.marks[order[:tested]], own.idle) if marked else None
+        marks = own.marks[order] if marked else own.marks
+        split = Split(marks[tested:], marks[:tested], own.idle, reading=own.reading) if marked else None
         trained = None if own.patients is None else own.patients[order[tested:]]
         train, held_out = rows[order[tested:]], rows[order[:tested]]
         return SiteTable(train, held_out, own.samples, own.notes, patients, split, train_patients=trained)
@@ -170,7 +174,8 @@ def load_table(
             f"{test}: {both.size:,} of its patients in {schema.group!r} are also in {path}, so the test flatters the "
             "model. Remedy: keep all rows of a patient in one file, or leave out --test-table"
         )
-    split = Split(own.marks, other.marks, np.append(own.idle, other.idle), bool(copies.any())) if marked else None
+    idle = np.append(own.idle, other.idle)
+    split = Split(own.marks, other.marks, idle, bool(copies.any()), own.reading) if marked else None
     # Cox's loss compares the rows of a batch, which must not be neighbours in a file that is sorted by time.
     tests = np.argsort(other.lots) if schema.loss == "cox" else slice(None)
     patients = None if other.patients is None else other.patients[tests]
@@ -218,7 +223,7 @@ def _labelled(values: Values, schema: DataSchema, *, by_schema: bool, marked: bo
         if (unknown := np.isnan(patients)).any():
             patients[unknown] = _lots(rows[unknown], schema) if by_schema else lots[unknown]
             notes.append(f"{path}: {unknown.sum():,} rows have no {schema.group!r}, so each counts as another patient")
-    return _Labelled(rows, lots, patients, marks, idle, len(unlabelled), tuple(notes))
+    return _Labelled(rows, lots, patients, marks, idle, len(unlabelled), tuple(notes), values.cells.reading)
 
 
 def _patients(values: Values, group: str) -> Numbers:

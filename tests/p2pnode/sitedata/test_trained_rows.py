@@ -71,6 +71,7 @@ class Life:
         board.examine(Slot(0, TRAINING), node.worker.exchanged_model)
         shares = decode(board.trailer(Slot(0, TRAINING), trained=False)) is not None
         assert [one["code"] for one in log.of("scores kept")] == ["privacy.scores-kept"] * (not shares)
+        self.notes = log.of("scores kept")
         node._signer.close()
         with closing(DurableSigner(NodeKey.load(self.home.key), self.home.journal, self.genesis.network)) as signer:
             signer.sign(Header(self.genesis.network, 0, Slot(0), FLOAT32, 1, bytes(32)).proposal())
@@ -178,6 +179,27 @@ def test_home_of_an_earlier_release_keeps_its_split(life, then):
     assert life.rows()[1] == tested
     life.propose_schema(names="ab")
     assert not life.start()
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_home_knows_its_rows_in_a_file_saved_anew_and_names_a_reading_that_hides_them(life, has_record):
+    table, file = EVERYONE[:200].assign(note="Muñoz"), life.home.path / "table.csv"
+    life.write(table)
+    life.propose_schema()
+    assert life.start()
+    first, values = life.rows(), json.loads(life.home.privacy.read_bytes())
+    assert values["rows"].pop("reading") == {"encoding": "utf-8", "delimiter": ",", "rows above the data": 1}
+    if not has_record:
+        life.home.privacy.write_text(json.dumps(values | {"version": 3}), encoding="utf-8")
+    table.to_csv(file, index=False, sep=";", decimal=",", encoding="cp1252")
+    life.propose_schema()
+    assert life.start()
+    assert life.rows() == first
+    life.home.config.write_text('encoding = "cp1251"\n' + life.home.config.read_text(encoding="utf-8"), "utf-8")
+    life.propose_schema()
+    for _ in range(2):
+        assert not life.start()
+        assert "those runs read it with encoding 'cp1252'" in str(life.notes)
 
 
 class Listed(torch.utils.data.Dataset):
