@@ -107,9 +107,9 @@ def _decoded(path: Path, named: str | None) -> tuple[bytes, str]:
             if (at := data.find(b"\0")) < 0:
                 data = data.removeprefix(codecs.BOM_UTF8).removesuffix(b"\x1a")
                 return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n"), encoding
-    line = data.count(b"\n", 0, at) + 1
+    line, what = data.count(b"\n", 0, at) + 1, "a zero byte" if data[at] == 0 else f"the byte {data[at]:#x}"
     raise ConfigError(
-        f"{path}: neither xlsx, Parquet nor text in {' or '.join(encodings)}, see line {line}",
+        f"{path}: neither xlsx, Parquet nor text in {' or '.join(encodings)}: line {line} has {what}",
         remedy=f"{SAVE_AGAIN}. If it is text, {_NAME_ENCODING}",
         code="table.not-text",
     )
