@@ -44,7 +44,9 @@ _NAME_ENCODING = (
 def read_text(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
     """Reads a text table. Its delimiter is the one that splits the first rows into a table with the wanted names."""
     data, used = _decoded(path, encoding)
-    delimiter, head, starts = max((_head(data, mark) for mark in ",;\t| "), key=lambda one: _fit(*one[:2], search))
+    delimiter, head, starts = max(
+        (_head(data, mark) for mark in ",;\t| "), key=lambda one: _fit(one[0], one[1], search)
+    )
     notes = []
     if encoding is None and used == "cp1252":
         words = re.findall(rb"[A-Za-z]{0,12}[\x80-\xff][A-Za-z\x80-\xff]{0,24}", data[:HEAD_BYTES])
@@ -77,7 +79,7 @@ def read_text(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
             _require_closed_quotes(path, columns[place], rows, delimiter, place, width)
             # Arrow keeps the quotation marks of a cell that begins with a space.
             columns[place] = pc.replace_substring_regex(columns[place], '^"(.*)"$', r"\1")
-    reading = {"encoding": used, "delimiter": delimiter, "rows above the data": above}
+    reading: dict[str, str | int] = {"encoding": used, "delimiter": delimiter, "rows above the data": above}
     return Cells(path, (names + [""] * width)[:width], columns, rows, reading, tuple(notes), remarks)
 
 

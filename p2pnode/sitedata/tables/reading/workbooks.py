@@ -63,7 +63,7 @@ def read_workbook(path: Path, search: HeaderSearch) -> Cells:
         for name in names[places]:
             faults.setdefault(name_key(name), fault)
     columns = [trimmed(pa.array(cells[above:], pa.string())) for cells in zip_longest(*rows, fillvalue="")]
-    reading = {"sheet": title, "rows above the data": above}
+    reading: dict[str, str | int] = {"sheet": title, "rows above the data": above}
     return Cells(path, names, columns, np.arange(above, len(rows)) + 1, reading, faults=faults)
 
 
