@@ -6,6 +6,7 @@ A file that this user may not read gets the advice of `p2pnode.system.access` in
 """
 
 import json
+import re
 import tomllib
 from collections import Counter
 from collections.abc import Iterator
@@ -43,6 +44,10 @@ def require_size(path: Path, limit: int, remedy: str) -> None:
     with _reading(path, remedy):
         if path.stat().st_size > limit:
             raise _too_large(path, limit)
+
+
+_LONG_KEY = re.compile(r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){64}""")
+"""Matches a dotted TOML key of over 64 parts. The parser's time and memory grow with the square of their number."""
 
 
 def read_bytes(path: Path, limit: int, remedy: str) -> bytes:
@@ -136,6 +141,8 @@ def read_toml(path: Path, remedy: str) -> dict[str, Any]:
         ConfigError: as `read_text`, or if the file is not TOML.
     """
     text = read_text(path, SETTINGS_BYTES_MAX, remedy)
+    if _LONG_KEY.search(text):
+        raise ConfigError(f"{path}: a key has more than 64 parts", remedy="mend that line", code="file.key-too-long")
     try:
         return tomllib.loads(text + "\n")  # Without a line end, an error in the last line would have no line number.
     except (ValueError, RecursionError) as error:

@@ -77,3 +77,10 @@ def test_wrong_genesis_gets_a_short_and_true_answer(call, file, text, cause, lin
     file.write_text(text)
     code, _, error = call("genesis", "show", file)
     assert (code, cause in error, len(error.splitlines())) == (2, True, lines), error
+
+
+@pytest.mark.parametrize("part", [".a", ' . "b\\""', ".'c'"])
+def test_key_of_many_parts_is_refused_before_it_is_parsed(tmp_path, part):
+    (tmp_path / "s.toml").write_text(f"a{part * 200_000} = 1\n")
+    with raises("file.key-too-long"):
+        read_toml(tmp_path / "s.toml", "")
