@@ -99,7 +99,7 @@ WALKTHROUGHS = {
     "own attack and rule": shown("own_attack|own_rule"),
     "tables": shown("--table 4.csv", "--table d.csv"),
     "simulation": shown("--seeds 200"),
-    "experiments": shown(r"(recipes-digits|recipes-undefended)\.toml$"),
+    "experiment": shown("mine.toml"),
 }
 """Command lines that run one after another in one folder."""
 
@@ -109,6 +109,7 @@ LISTED = {name: parts.split() for name, _, parts in (line.partition(":") for lin
 @pytest.fixture
 def folder(tmp_path, monkeypatch, modules_as_before):  # noqa: F811
     shutil.unpack_archive(MANUAL / "programs.tar.gz", tmp_path)
+    shutil.copy(MANUAL / "mine.toml", tmp_path)
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
