@@ -46,8 +46,9 @@ def print_genesis(genesis: Genesis, file: Path, config: NodeConfig | None = None
 
 
 def began_as(genesis: Genesis) -> str:
-    """Returns the words that name the first network of a run whose members have decided a change."""
-    return f"as network {network_name(genesis.first_network)}, which its members have changed since"
+    """Returns the words that name the first network of a run that has gone on as another one."""
+    since = "an upgrade has replaced" if genesis.is_upgrade else "its members have changed since"
+    return f"as network {network_name(genesis.first_network)}, which {since}"
 
 
 def print_offer(draft: Genesis, config: NodeConfig, first: Sequence[Row] = ()) -> None:

@@ -12,7 +12,7 @@ from p2pnode.protocols.header import Slot
 OPENING = 0
 """The kind of the round before step 0, in which the members compute common statistics of their data.
 
-An upgraded network begins with a round of this kind at any step; see `Plan.hands_over`.
+An upgraded network begins with a round of this kind at any step; see `Plan.takes_over`.
 """
 
 TRAINING = 1
@@ -62,7 +62,7 @@ class Plan:
             `p2pnode.protocols.rounds.timing.loading`.
         first_wait_s: The longest such wait before this member's first vote in a run, if it is longer than
             `start_wait_s`.
-        hands_over: Whether the first round agrees on the state with which an upgraded run goes on. That state may be of
+        takes_over: Whether the first round agrees on the state with which an upgraded run goes on. That state may be of
             any step, so the round that follows is the one that the worker reports.
     """
 
@@ -77,14 +77,14 @@ class Plan:
     piece_bytes: int = 0
     start_wait_s: float = 0.0
     first_wait_s: float = 0.0
-    hands_over: bool = False
+    takes_over: bool = False
 
     def wait_at_start(self, position: Slot, *, voted: bool) -> float:
         """Returns the most seconds that a member waits for its peers to load when it starts in the round `position`.
 
         `voted` says whether its disk has votes.
         """
-        resumes = voted or self.hands_over or position != self.first
+        resumes = voted or self.takes_over or position != self.first
         return start_wait(self.first_step, self.start_wait_s, self.first_wait_s, resumes=resumes)
 
     def masks(self, slot: Slot) -> bool:
@@ -112,7 +112,7 @@ class Plan:
     @property
     def first(self) -> Slot:
         """Returns the first round of this network."""
-        opens = self.hands_over or (OPENING in self.update_bytes and not self.first_step)
+        opens = self.takes_over or (OPENING in self.update_bytes and not self.first_step)
         return Slot(self.first_step, OPENING) if opens else self.at(self.first_step)
 
     @property

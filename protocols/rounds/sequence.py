@@ -22,7 +22,7 @@ waits for a later round, and memory depends on n alone. A peer in an earlier rou
   `p2pnode.protocols.rounds.standing`.
 - **Masks.** With secure aggregation, a member opens only the sum; see `p2pnode.protocols.rounds.unmasking`.
 - **Changes.** Honest members bring the last state to the next network; see `p2pnode.protocols.rounds.handover`.
-- **Upgrades.** A member may reject sets of updates; see `p2pnode.protocols.rounds.gate` and `Plan.hands_over`.
+- **Upgrades.** A member may reject sets of updates; see `p2pnode.protocols.rounds.gate` and `Plan.takes_over`.
 """
 
 from collections.abc import Callable
@@ -390,8 +390,8 @@ class Rounds:
             self.round = Round(party, slot, votes, bases, collusion, self._gate)
             if slot.step < self._unsigned and self.round.ballots.abstain_if_votes_are_lost():
                 self._once(Notice("votes lost", "the disk lost votes of this round, so the node casts no more in it"))
-        # A handover skips steps, but peers may need its decision until a later round has confirmed its outcome.
-        if not (self.plan.hands_over and before in (slot, self.plan.first)):
+        # A takeover skips steps, but peers may need its decision until a later round has confirmed its outcome.
+        if not (self.plan.takes_over and before in (slot, self.plan.first)):
             self._forget(min(self._saved.step, slot.step - self.retention.rounds))
         if slot != before:
             self._emit(self._serving.next_round())

@@ -124,18 +124,18 @@ def upgrade_liar(liar, lie, oldest):
     if lie == "vouches for the oldest state" and oldest.exists():
         shutil.copy(oldest, liar.home.checkpoint)
     liar.start(upgraded=True, attacks=["equivocate"] if lie == "equivocates" else ())
-    if (handover := getattr(liar.node.worker.replica, "handover", None)) is None:
+    if (takeover := getattr(liar.node.worker.replica, "takeover", None)) is None:
         return
-    write = handover.write
+    write = takeover.write
 
     def write_other_bytes(slot, hurry, out):
         write(slot, hurry, out)
         out[:64] = 0x7F
 
     if lie == "invents a state":
-        handover.position = Slot(STEPS - 1, TRAINING)
+        takeover.position = Slot(STEPS - 1, TRAINING)
     elif lie == "sends other bytes":
-        handover.write = write_other_bytes
+        takeover.write = write_other_bytes
 
 
 def search(folder, seed, seen):
@@ -167,9 +167,13 @@ def search(folder, seed, seen):
         def waits():
             return any(site.logged("round waits") for site in sites) and not is_certain
 
+        def refuses(site):
+            error = site.life.exception() if site.life.done() else None
+            return getattr(error, "code", None) == "run.no-common-model" and not is_certain
+
         is_certain = kind == "trimmed" or (kind == "consensus" and saved.count(max(saved)) > 1)
         await until(lambda: waits() or any(site.life.done() for site in sites), f"the end, from {saved}", 120)
-        has_finished = not waits()
+        has_finished = not waits() and not any(map(refuses, sites))
         if has_finished:
             await asyncio.gather(*(site.life for site in sites))
         for site in (*sites, liar):

@@ -3,17 +3,21 @@
 import json
 from io import BytesIO
 
+import numpy as np
 import pytest
 import torch
 import uvloop
 from torch.utils._pytree import tree_leaves
 
+from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.node.rounds.masked.earlier_sums import earlier_sums
 from p2pnode.node.runtime.startup.member import open_run
+from p2pnode.protocols.header import Slot
+from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.round_log import RoundLog
 from tests.faults import test_runs
@@ -90,7 +94,11 @@ def test_upgrade_keeps_model_optimizer_and_scores(homes):
     for name in ("model", "outer_momentum"):
         assert now[name].tobytes() == old[name].tobytes(), name
     assert tensors_in(optimizer) == tensors_in(old["optimiser"]) != []
-    assert list(node.worker.scores.record.rounds) == [0, 10, 20]
+    scores = {step: entry.own for step, entry in node.worker.scores.record.rounds.items()}
+    replica.propose(replica.position, lambda: False)
+    assert {step: entry.own for step, entry in node.worker.scores.record.rounds.items()} == scores
+    assert [step for step, score in scores.items() if score is not None] == [0, 10, 20]
+    assert node.core.engine.present_step == node.status()["step"] == 24, "no change takes effect before that round"
     assert old["accounts"].any()
     assert not now["accounts"].any(), "today's rule would misread those of the former one"
 
@@ -118,6 +126,25 @@ def test_upgrade_loses_nothing_at_any_crash(frozen, crashes):
         assert Genesis.load(home.ended_genesis(old.network.hex())) == old
     assert outcomes[0][0] == old.upgraded()
     assert cases >= 5
+
+
+@pytest.mark.parametrize(("release", "network"), [("e53cc0b", "masked")])
+def test_site_with_masks_never_goes_back(frozen):
+    home = Home(frozen / "a")
+    saved, worker = home.checkpoint.read_bytes(), make(home).worker
+    with raises("run.no-common-model", P2PNodeError, match="p2pnode export .* `p2pnode next propose .* --start"):
+        worker.adopt(Slot(14, TRAINING), np.zeros(worker.plan.state_bytes, np.uint8))
+    worker.save()
+    assert home.checkpoint.read_bytes() == saved
+
+
+@pytest.mark.parametrize(("release", "network"), [("d84338d4", "adam")])
+def test_site_starts_after_it_has_missed_the_upgrade_and_a_change(frozen):
+    home = Home(frozen / "a")
+    upgraded = opened(home)
+    next_genesis(upgraded, ChangeDocument(network=upgraded.network.hex(), steps=120), 50).save(home.genesis)
+    worker = make(home).worker
+    assert (worker.model_step, worker.plan.first.step, worker.replica.model.accounts.table.any()) == (24, 50, False)
 
 
 @pytest.mark.parametrize(("release", "network"), [("e53cc0b", "masked")])

@@ -271,7 +271,8 @@ class _Examination:
 
 
 def _describe_genesis(genesis: Genesis) -> str:
-    return f"network {network_name(genesis.network)}, n={len(genesis.members)}, f={genesis.f}, {genesis.recipe.name}"
+    text = f"network {network_name(genesis.network)}, n={len(genesis.members)}, f={genesis.f}, {genesis.recipe.name}"
+    return f"{text}; of an earlier release, so its node upgrades an unfinished run" if genesis.is_outdated else text
 
 
 def _mib(nbytes: int) -> str:

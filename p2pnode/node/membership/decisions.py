@@ -86,7 +86,10 @@ def enter(home: Home, genesis: Genesis, decision: Decision) -> Genesis:
         DiskError: if the disk fails.
     """
     ended = ChangeDocument.decode(decision.change.document, "a change of the network").network
-    genesis = next((one for one in replaced_networks(home, genesis) if one.network.hex() == ended), genesis)
+    for replaced in replaced_networks(home, genesis):
+        if replaced.network.hex() == ended:  # The members decided this before they upgraded.
+            _keep_ended(home, genesis)
+            genesis = replaced
     following = successor(genesis, decision)
     following.recipe.recipe(following.committee)  # It raises if no theorem covers the rule in that network.
     leave(home, genesis, following, decision)
@@ -96,14 +99,18 @@ def enter(home: Home, genesis: Genesis, decision: Decision) -> Genesis:
 def leave(home: Home, genesis: Genesis, following: Genesis, decision: Decision | None = None) -> None:
     """Replace the home's genesis by the one that follows it, by this decision or else by an upgrade."""
     take_up(home, genesis)
-    make_folder(home.changes)
-    replace_file(home.ended_genesis(genesis.network.hex()), lambda fd: write_all(fd, genesis.public.text.encode()))
+    _keep_ended(home, genesis)
     if decision is not None:
         replace_file(_path(home, genesis.network), lambda fd: write_all(fd, encode(decision)))
     continue_run(home, genesis, following)
     replace_file(home.genesis, lambda fd: write_all(fd, following.text.encode()))
     with suppress(DiskError):  # an old approval does no harm
         forget(home, [genesis.network])
+
+
+def _keep_ended(home: Home, genesis: Genesis) -> None:
+    make_folder(home.changes)
+    replace_file(home.ended_genesis(genesis.network.hex()), lambda fd: write_all(fd, genesis.public.text.encode()))
 
 
 def replaced_networks(home: Home, genesis: Genesis) -> list[Genesis]:

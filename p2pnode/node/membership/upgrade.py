@@ -48,6 +48,8 @@ def ended_outdated(home: Home, genesis: Genesis | None = None) -> bool:
 def _what_changes(old: Genesis, new: Genesis) -> str:
     before, after = (one.resolved_recipe.exchanges[0].rule for one in (old, new))
     rule = "today's arithmetic" if before == after else f"the rule {after}, in place of {before}"
+    if new.resolved_recipe.judges_work and not old.resolved_recipe.judges_work and new.recipe.name == "consensus":
+        rule += ", for which each site also sends its opinions of the others"
     return (
         f"an earlier release began this run. It goes on with {rule}, as network {network_name(new.network)}, once "
         f"{new.committee.gather_quorum} of the {len(new.members)} sites have upgraded"

@@ -11,15 +11,14 @@ from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import digest_of, digest_of_parts
 from p2pnode.defence.stages.work import without_judge
 from p2pnode.errors import ShapeMismatch
-from p2pnode.legacy.upgrades import without_rule_state
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.replica_config import ReplicaConfig
 from p2pnode.node.rounds.scores.best import BEST_MODEL
-from p2pnode.node.rounds.sections.handover import HandoverSection
 from p2pnode.node.rounds.sections.listing import list_sections
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Layout
+from p2pnode.node.rounds.sections.takeover import TakeoverSection
 from p2pnode.node.rounds.sections.update import MODEL, OUTER_MOMENTUM, UpdateSection
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
@@ -50,7 +49,7 @@ class LearningReplica:
         training: takes the local steps.
         sections: the sections in their order; see `list_sections`.
         update: the first section, which carries the updates.
-        handover: the section by which an upgraded network agrees on its state, or None in any other network.
+        takeover: the section by which an upgraded network agrees on its state, or None in any other network.
         layout: finds a section's bytes in a payload.
     """
 
@@ -63,9 +62,9 @@ class LearningReplica:
         assert isinstance(self.sections[0], UpdateSection)
         self.update = self.sections[0]
         self.position = Slot(0, min(kind for section in self.sections for kind in section.lengths))
-        self.handover = HandoverSection([*self._common().values()], self.position) if terms.is_upgrade else None
-        if self.handover is not None:
-            self.sections.append(self.handover)
+        self.takeover = TakeoverSection([*self._common().values()], self.position) if terms.is_upgrade else None
+        if self.takeover is not None:
+            self.sections.append(self.takeover)
         self.layout = Layout(self.sections)
         own_bytes = sum(tensor.nbytes for tensor in learner.local_state().values())
         self.is_all_common = not own_bytes
@@ -74,9 +73,9 @@ class LearningReplica:
         self._unsaved = True
 
     @property
-    def awaits_handover(self) -> bool:
+    def awaits_takeover(self) -> bool:
         """Whether the replica holds a state from before an upgrade, on which the members have not agreed yet."""
-        return self.plan.hands_over and self.position == self.plan.first
+        return self.plan.takes_over and self.position == self.plan.first
 
     def _plan(self, own_bytes: int) -> Plan:
         terms, site, learner = self.config.terms, self.config.site, self.learner
@@ -94,7 +93,7 @@ class LearningReplica:
             log_bytes=log_bytes,
             start_wait_s=site.start_wait_s,
             first_wait_s=site.first_wait_s,
-            hands_over=terms.is_upgrade,
+            takes_over=terms.is_upgrade,
         )
         return self.update.planned(plan)
 
@@ -110,7 +109,7 @@ class LearningReplica:
         assert slot == self.position
         payload = np.empty(self.plan.update_bytes[slot.exchange], np.uint8) if out is None else out
         self.training.idles = self._idles()
-        for section in self.sections:
+        for section in () if self.awaits_takeover else self.sections:  # That round's step is not the model's.
             section.begin(slot)
         for section in self.layout.sections(slot):
             section.write(slot, hurry, self.layout.part(section.name, slot, payload))
@@ -156,7 +155,7 @@ class LearningReplica:
     # The state.
 
     def state(self) -> Sequence[NDArray[Any]]:
-        return [np.zeros(self.plan.state_bytes, np.uint8)] if self.awaits_handover else list(self._common().values())
+        return [np.zeros(self.plan.state_bytes, np.uint8)] if self.awaits_takeover else list(self._common().values())
 
     @property
     def state_names(self) -> list[str]:
@@ -176,7 +175,7 @@ class LearningReplica:
         self._resume()
 
     def save(self) -> None:
-        if not self._unsaved or self.awaits_handover:
+        if not self._unsaved or self.awaits_takeover:
             return
         own = {name: tensor.numpy() for name, tensor in self.learner.local_state().items()}
         own[ROUND] = np.frombuffer(bytes([self.position.exchange]) + self.config.terms.network, np.uint8)
@@ -195,13 +194,12 @@ class LearningReplica:
         next_round = tensors.pop(ROUND).tobytes()
         if same_network := next_round[1:] == self.config.terms.network:
             self.position, self._unsaved = Slot(checkpoint.step, next_round[0]), False
-        elif self.handover is not None:
-            tensors = without_rule_state(tensors)
-            self.handover.position = self.plan.at(checkpoint.step) if checkpoint.step else self.handover.position
+        elif self.takeover is not None:
+            self.takeover.position = self.plan.at(checkpoint.step) if checkpoint.step else self.takeover.position
         elif checkpoint.step:
             self.position = self.plan.at(checkpoint.step)
         self.saved = self.position
-        reached = self.handover.position if self.handover is not None and self.awaits_handover else self.position
+        reached = self.takeover.position if self.takeover is not None and self.awaits_takeover else self.position
         for section in self.sections:
             section.restore(tensors, reached, same_network=same_network)
         if (model := tensors[MODEL]).shape != self.model.vector.shape:
@@ -211,7 +209,7 @@ class LearningReplica:
                 scratch.copy(tensors.pop(name), array)
         tensors[MODEL] = self.model.vector
         self.learner.restore({name: torch.from_numpy(array) for name, array in without_judge(tensors).items()})
-        if not self.awaits_handover:
+        if not self.awaits_takeover:
             self._resume()
 
     def model_digest(self) -> Digest:

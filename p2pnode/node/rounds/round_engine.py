@@ -143,7 +143,9 @@ class RoundEngine:
 
     @property
     def position(self) -> Slot:
-        return Slot(self.rounds.position.step)
+        rounds = self.rounds
+        is_taking_over = rounds.plan.takes_over and rounds.position == rounds.plan.first
+        return Slot(rounds.latest_step if is_taking_over else rounds.position.step)
 
     @property
     def present_step(self) -> int:

@@ -12,9 +12,12 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.secure_aggregation import collusion_note
 from p2pnode.defence.stages.accounts import Lowered
-from p2pnode.errors import Interrupted
+from p2pnode.errors import Interrupted, P2PNodeError
+from p2pnode.legacy.upgrades import without_rule_state
+from p2pnode.node.membership.decisions import ended_networks
+from p2pnode.node.repetition import has_only_masks
 from p2pnode.node.rounds.certified.final_model import FinalModel, Signed
-from p2pnode.node.rounds.learning import LearningReplica
+from p2pnode.node.rounds.learning import ROUND, LearningReplica
 from p2pnode.node.rounds.own_weight import OwnWeight
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.replica_config import Features, ReplicaConfig, RoundTerms, SiteOptions
@@ -22,6 +25,7 @@ from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.examiner import TrainerExaminer
 from p2pnode.node.rounds.scores.scoreboard import FLATTERING, ROLLED_BACK, Scoreboard, Terms
 from p2pnode.node.rounds.sections.section import AgreedRound
+from p2pnode.node.rounds.upgrade_gate import new_run_from
 from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.node.runtime.startup.member import AdmittedMember
@@ -76,6 +80,16 @@ def _newton(member: AdmittedMember, learner: Learner) -> "NewtonRun | None":
     return NewtonRun(member.genesis, member.config, learner)
 
 
+def _for_todays_rule(member: AdmittedMember, checkpoint: Checkpoint) -> Checkpoint:
+    """Drops the rule's memory from a checkpoint of an outdated network. Changes may have followed the upgrade."""
+    genesis, saved_in = member.genesis, checkpoint.tensors[ROUND][1:].tobytes()
+    if saved_in == genesis.network:
+        return checkpoint
+    if genesis.is_upgrade or any(one.network == saved_in and one.is_outdated for one in ended_networks(member.home)):
+        return Checkpoint(checkpoint.step, without_rule_state(dict(checkpoint.tensors)))
+    return checkpoint
+
+
 class RoundWorker(Worker):
     """The `Replica` of a real node. It lets its `LearningReplica` compute each round, and records the outcome.
 
@@ -104,7 +118,7 @@ class RoundWorker(Worker):
         self._me, self._result, self._stop_after = member.me, home.result, genesis.stop_after
         self._claims, self._is_of_set = ClaimRecorder(home, genesis), genesis.leave_one_out
         self._own_weight = OwnWeight(genesis) if genesis.training.average_samples is not None else None
-        self._left_out = genesis.left_out_index
+        self._left_out, self._has_only_masks = genesis.left_out_index, has_only_masks(genesis)
         self._hurried = 0
         self._warned: set[str] = set()
         self._examiner = prepared.examiner or TrainerExaminer(learner, config.evaluate_samples, context.stopped)
@@ -140,7 +154,7 @@ class RoundWorker(Worker):
         if note := collusion_note(genesis.f, self._recipe.collusion):
             self._warn_once("weak secrecy", note)
         if checkpoint is not None:
-            self.replica.restore(checkpoint)
+            self.replica.restore(_for_todays_rule(member, checkpoint))
             self.model_step = self.saved_step = checkpoint.step
         self.first_step = max(genesis.first_step, self.model_step)
 
@@ -228,7 +242,7 @@ class RoundWorker(Worker):
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         agreed = self.replica.agreed(slot, updates)
-        if self.replica.awaits_handover:
+        if self.replica.awaits_takeover:
             self._take_over(agreed)
             if self.position != slot:  # Otherwise the run has not begun, and this is also its opening round.
                 return
@@ -252,9 +266,9 @@ class RoundWorker(Worker):
 
     def _take_over(self, agreed: AgreedRound) -> None:
         """Goes on with the state on which the members of an upgraded network have agreed."""
-        handover, terms = self.replica.handover, self.replica.config.terms
-        assert handover is not None
-        self.adopt(*handover.outcome(agreed.parts(handover), terms.f, terms.first_step))
+        takeover, terms = self.replica.takeover, self.replica.config.terms
+        assert takeover is not None
+        self.adopt(*takeover.outcome(agreed.parts(takeover), terms.f, terms.first_step))
         self.save()
         self._log.info("upgraded run goes on", round=self.position.step + 1)
 
@@ -324,6 +338,13 @@ class RoundWorker(Worker):
             )
 
     def adopt(self, slot: Slot, state: Payload) -> None:
+        if self.replica.awaits_takeover and self._has_only_masks and slot.step < self.model_step:
+            raise P2PNodeError(
+                f"the peers go on from round {slot.step + 1}, which this site has completed. If it took part again, "
+                "the difference of the two masked sums would reveal its update",
+                remedy=f"this site {new_run_from(self._result.parent)}",
+                code="run.no-common-model",
+            )
         with self._phases.during("aggregation"):
             self.replica.adopt(slot, state)
         self.model_step, skipped = slot.step, self.work.skipped

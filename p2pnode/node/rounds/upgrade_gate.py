@@ -3,7 +3,8 @@
 * The run goes on from a state that is little older than the member's own. Otherwise a Byzantine member could vouch for
   the state of a site that has upgraded early, and undo all rounds since.
 * A masked round that is computed again sums the same members as before. Otherwise the difference of the two sums would
-  reveal an update.
+  reveal an update. For the same reason, a member with masks never goes back: its optimizer has moved on, so its update
+  alone would differ.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,7 +13,7 @@ from pathlib import Path
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.node.rounds.payloads import Records
-from p2pnode.node.rounds.sections.handover import StateClaim, latest_attested
+from p2pnode.node.rounds.sections.takeover import StateClaim, latest_attested
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.gate import Objection
 from p2pnode.protocols.rounds.plan import OPENING, TRAINING
@@ -20,6 +21,14 @@ from p2pnode.storage.round_log import Forgotten
 
 REPEATED_ROUNDS_MAX = 16
 """The most rounds that a member agrees to compute again. After a crash, a peer's checkpoint may be that much older."""
+
+
+def new_run_from(home: Path) -> str:
+    """Returns the words for the two commands by which a run goes on if its upgrade cannot."""
+    return (
+        f"runs `p2pnode export {home} model.safetensors` and `p2pnode next propose {home} --start model.safetensors`, "
+        "which goes on from that model in a new run"
+    )
 
 
 class UpgradeGate:
@@ -39,13 +48,8 @@ class UpgradeGate:
         self._genesis, self._summed, self._log = genesis, summed or {}, log
         self._names = [member.name for member in genesis.members]
         self._claims: dict[Digest, StateClaim] = {}
-        self._earliest = step
-        while self._earliest > step - REPEATED_ROUNDS_MAX and (summed is None or self._earliest - 1 in summed):
-            self._earliest -= 1
-        self._otherwise = (
-            f"one site runs `p2pnode export {home} model.safetensors` and `p2pnode next propose {home} --start "
-            "model.safetensors`, which goes on from that model in a new run"
-        )
+        self._earliest = step if summed is not None else step - REPEATED_ROUNDS_MAX
+        self._otherwise = f"one site {new_run_from(home)}"
 
     def admits(self, slot: Slot, origin: PeerId) -> bool:
         summed = self._summed.get(slot.step) if slot.exchange == TRAINING else None
@@ -53,7 +57,7 @@ class UpgradeGate:
 
     def objection(self, slot: Slot, updates: Mapping[PeerId, Digest]) -> Objection | None:
         if slot.exchange == OPENING:
-            return self._to_handover(slot, updates) if self._genesis.is_upgrade else None
+            return self._to_takeover(slot, updates) if self._genesis.is_upgrade else None
         summed = self._summed.get(slot.step) if slot.exchange == TRAINING else None
         if summed is None or set(summed) == {self._names[origin] for origin in updates}:
             return None
@@ -63,7 +67,7 @@ class UpgradeGate:
             f"upgrade and start these sites. Or else {self._otherwise}",
         )
 
-    def _to_handover(self, slot: Slot, updates: Mapping[PeerId, Digest]) -> Objection | None:
+    def _to_takeover(self, slot: Slot, updates: Mapping[PeerId, Digest]) -> Objection | None:
         for digest in set(updates.values()) - self._claims.keys():
             with suppress(Forgotten):  # It has not arrived yet.
                 self._claims[digest] = StateClaim.in_payload(self._log.read(slot, digest))

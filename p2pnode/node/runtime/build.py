@@ -260,6 +260,9 @@ def _core_start(
     member: AdmittedMember, stores: Stores, resumed: Resumed, vectors: VectorStore, faults: FaultLog
 ) -> CoreStart:
     genesis, config, replica = member.genesis, member.config, resumed.worker.replica
+    kept = stores.kept
+    if genesis.is_upgrade and genesis.recipe.name == "consensus":  # No change may take effect in a round that is over.
+        kept = replace(kept, unsigned=max(kept.unsigned, resumed.worker.model_step + 1))
     return CoreStart(
         member=member.me,
         length=vectors.length,
@@ -276,7 +279,7 @@ def _core_start(
         now=now,
         changes=load_memory(member.home, genesis.network, stores.signer),
         model_step=resumed.worker.model_step,
-        rounds=None if replica is None else RoundsStart(replica.plan, replica.position, stores.kept),
+        rounds=None if replica is None else RoundsStart(replica.plan, replica.position, kept),
         start_wait_s=resumed.start_wait_s,
     )
 

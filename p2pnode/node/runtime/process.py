@@ -139,9 +139,10 @@ def _take_runs(home: Home, config: NodeConfig, options: _Options, signals: StopS
         if ended_outdated(home):
             if not options.stay:
                 _serve(home, config, options, signals)
-            worst = worst or (EXIT_FAILED if read_record(home).state == "failed" else EXIT_GOOD)
-            if signals.received or not ended_outdated(home):
+            if signals.received:
                 break
+        if ended_outdated(home):  # unless it has followed its peers into further steps
+            worst = worst or (EXIT_FAILED if read_record(home).state == "failed" else EXIT_GOOD)
             continue
         with Attempt(home) as attempt:
             while (code := _run_in_network(home, config, options, signals, attempt)) is None:

@@ -43,15 +43,17 @@ def earlier_sums(home: Home, genesis: Genesis) -> dict[int, list[str]]:
         raise ConfigError(f"{path}: damaged", remedy="copy it from another site", code="run.damaged-sums") from error
     if not genesis.is_upgrade:
         return stored
-    sums, ended = dict(stored), {one.network.hex(): one for one in ended_networks(home)}
+    assert genesis.previous is not None
+    sums = dict(stored)
+    members_of = {one.network.hex(): one.members for one in ended_networks(home)}
+    members_of[genesis.previous.network] = genesis.members
     for network, record in read_records(home.rounds, VOTES):
-        if network == genesis.network.hex() or record.slot.exchange != TRAINING:
+        if network == genesis.network.hex() or network not in members_of or record.slot.exchange != TRAINING:
             continue
         with suppress(WireError):
             votes = decode_kept(record.data.tobytes())
             if isinstance(votes, Votes) and (chosen := votes.decision or votes.lock) is not None:
-                members = ended.get(network, genesis).members
-                sums[record.slot.step] = [members[origin].name for origin in chosen.change.origins]
+                sums[record.slot.step] = [members_of[network][origin].name for origin in chosen.change.origins]
     if sums != stored:
         write(
             home, path, dump_json({"version": SUMS.version, "rounds": {str(step): sums[step] for step in sums}}) + "\n"

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import Log
+from p2pnode.node.repetition import has_only_masks
 from p2pnode.node.rounds.learning import COPIED
 from p2pnode.node.rounds.payloads import recover
 from p2pnode.node.runtime.startup.member import AdmittedMember
@@ -54,7 +55,7 @@ def open_stores(member: AdmittedMember) -> Stores:
     # The vectors that a killed process left are durable before the signer gives up the reservation of their steps.
     outbox = Outbox(home.outbox, network, unusable, 1 + member.genesis.resolved_recipe.retained_steps)
     sums = None
-    if member.genesis.recipe.secure_aggregation and member.genesis.training.privacy is None:
+    if has_only_masks(member.genesis):
         from p2pnode.node.rounds.masked.earlier_sums import earlier_sums  # Other networks never load the masks.
 
         sums = earlier_sums(home, member.genesis)

@@ -31,7 +31,7 @@ class StateClaim(NamedTuple):
 
     @classmethod
     def in_payload(cls, payload: Payload) -> Self:
-        """Returns the claim at the end of a payload of the handover round."""
+        """Returns the claim at the end of a payload of the takeover round."""
         step, kind, digest = _HEAD.unpack(payload[-_HEAD.size :].tobytes())
         return cls(Slot(step, kind), digest)
 
@@ -42,7 +42,7 @@ def latest_attested(claims: Iterable[StateClaim], f: int, first_step: int) -> St
     return max((claim for claim, count in counts.items() if count >= one_honest_quorum(f)), default=None)
 
 
-class HandoverSection(Section):
+class TakeoverSection(Section):
     """Carries a member's state, and then its `StateClaim`. It must be the last section.
 
     Args:
@@ -50,7 +50,7 @@ class HandoverSection(Section):
         position: the round that starts from them.
     """
 
-    name = "handover"
+    name = "takeover"
     hears_left_out = True
 
     def __init__(self, state: Sequence[NDArray[Any]], position: Slot) -> None:
