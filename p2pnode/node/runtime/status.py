@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 
-from p2pnode import __version__
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import RunFailed, with_remedy
@@ -60,6 +59,7 @@ from p2pnode.system.json_text import dump_json, finite
 from p2pnode.system.memory import peak_bytes
 from p2pnode.system.network_name import network_name
 from p2pnode.training.evaluation.scoring import Evaluation
+from p2pnode.version import __version__
 
 VECTOR = "vector"
 """Stands for a peer's last message where that was a vector."""
