@@ -22,7 +22,6 @@ from benchmarks.app import app as measurements
 from benchmarks.commands import register_commands
 from p2pnode.cli import app
 from p2pnode.config.settings import Settings
-from p2pnode.testbed.testnet import soak
 from scripts import reference
 from tests.fuzz import guided
 
@@ -152,7 +151,6 @@ def programs():
         "p2pnode": main,
         "scripts/testnet": main.commands["testnet"],
         "scripts/bench": typer.main.get_command(measurements),
-        "scripts/soak": typer.main.get_command(soak.app),
     }
 
 

@@ -14,7 +14,6 @@ import pytest
 import typer
 
 from p2pnode.cli import app
-from p2pnode.testbed.testnet import soak
 
 pytestmark = pytest.mark.long
 
@@ -45,7 +44,7 @@ def commands():
         for word, below in getattr(command, "commands", {}).items():
             yield from walk(f"{name} {word}".strip(), below)
 
-    return dict(walk("", typer.main.get_command(app))) | {"scripts/soak": typer.main.get_command(soak.app)}
+    return dict(walk("", typer.main.get_command(app)))
 
 
 @cache

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
+import psutil
+
 from p2pnode.testbed.testnet.provider import NodeView
-from p2pnode.testbed.testnet.soak import GROWTH_MAX, _resident_mib
 from tests.machines import require_linux
 
 QUARTERS = 4
@@ -19,7 +20,7 @@ BOUNDS = {
     "files": (1.0, 2.0),
     "threads": (1.0, 2.0),
     "home MiB": (1.1, 0.25),
-    "CPU ms": (GROWTH_MAX, 0.0),
+    "CPU ms": (1.25, 0.0),
 }
 """The last quarter may have this multiple of the second one, plus this margin. In the first, the records fill.
 
@@ -53,9 +54,10 @@ def measure(node: NodeView, seconds: float) -> Sample | None:
     try:
         ticks = process.joinpath("stat").read_text(encoding="utf-8").rpartition(")")[2].split()[11:13]
         files, threads = (len(list((process / folder).iterdir())) for folder in ("fd", "task"))
-    except OSError:
+        memory = psutil.Process(node.pid).memory_info().rss / 2**20
+    except (OSError, psutil.Error):
         return None
-    if not (memory := _resident_mib(node.pid)):
+    if not memory:
         return None
     for folder, _, names in os.walk(node.home.path):
         for name in names:

@@ -67,7 +67,7 @@ NOT_VARIED = {
     "they need root or an image": ("engine", "link-mbit", "link-delay", "image"),
     "it needs a GPU; `tests/devices` runs it": ("device",),
     "they only show the run": ("json", "page", "tensorboard", "help-all"),
-    "random faults have limits in seconds; `scripts/soak` draws them": ("perturb-seed",),
+    "random faults have limits in seconds": ("perturb-seed",),
 }
 
 FACTORS = [

@@ -85,7 +85,7 @@ def test_full_disk_is_a_failure_with_a_remedy_wherever_it_strikes(call, tmp_path
 
 
 def test_no_help_shows_a_type_after_a_flag(call):
-    for name in commands().keys() - {"scripts/soak"}:
+    for name in commands():
         has_more = any("--help-all" in one.opts for one in commands()[name].params)
         shown = call(*name.split(), "--help-all" if has_more else "--help")[1]
         assert "--help" in shown
