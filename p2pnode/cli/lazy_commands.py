@@ -4,7 +4,8 @@ A process therefore loads the code of its own command and of no other. Above all
 attacks that `testnet` and `simulate` use. Only a list of all commands, as in `p2pnode --help`, imports every module.
 """
 
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections import UserDict
+from collections.abc import Mapping
 from importlib import import_module
 from typing import Any
 
@@ -65,7 +66,7 @@ def commands_of(module: str) -> Mapping[str, Any]:
     return get_group(holder).commands
 
 
-class _Commands(MutableMapping[str, Any]):
+class _Commands(UserDict[str, Any]):
     """The commands of the top group by their names. Reading a command loads it; reading the names loads nothing.
 
     Args:
@@ -73,35 +74,20 @@ class _Commands(MutableMapping[str, Any]):
     """
 
     def __init__(self, added: Mapping[str, Any]) -> None:
-        self._commands = dict.fromkeys(in_help_order([*MODULES, *added]))  # None stands for one that is not loaded
+        super().__init__(dict.fromkeys(in_help_order([*MODULES, *added])))  # None stands for one that is not loaded
         for name, command in added.items():
             self[name] = arrange(name, command)
 
     def __getitem__(self, name: str) -> Any:  # noqa: ANN401  typer keeps the class of commands private
-        if self._commands[name] is None:
+        if self.data[name] is None:
             for defined, command in commands_of(MODULES[name]).items():
-                if defined in self and self._commands[defined] is None:
+                if defined in self and self.data[defined] is None:
                     self[defined] = arrange(defined, command)
-        return self._commands[name]
+        return self.data[name]
 
     def get(self, name: str, default: Any = None) -> Any:  # noqa: ANN401
         # The inherited method would take a KeyError of the imported module for an unknown command.
         return self[name] if name in self else default  # noqa: SIM401
-
-    def __contains__(self, name: object) -> bool:
-        return name in self._commands
-
-    def __setitem__(self, name: str, command: Any) -> None:  # noqa: ANN401
-        self._commands[name] = command
-
-    def __delitem__(self, name: str) -> None:
-        del self._commands[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._commands)
-
-    def __len__(self) -> int:
-        return len(self._commands)
 
 
 class LazyGroup(Group):

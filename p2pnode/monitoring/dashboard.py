@@ -4,7 +4,7 @@ The page is read-only. It shows text from peers, such as their names, only as te
 """
 
 from functools import partial
-from importlib.util import find_spec
+from importlib.metadata import distribution
 from pathlib import Path
 
 from aiohttp import web
@@ -52,13 +52,9 @@ def since_of(request: web.Request) -> int:
     return int(text)
 
 
-def plotly_file() -> Path | None:
-    """The JavaScript file of the installed plotly package, or None."""
-    spec = find_spec("plotly")
-    if spec is None or spec.origin is None:
-        return None
-    file = Path(spec.origin).parent / "package_data" / "plotly.min.js"
-    return file if file.exists() else None
+def plotly_file() -> Path:
+    """The JavaScript file of the installed plotly package."""
+    return Path(str(distribution("plotly").locate_file("plotly/package_data/plotly.min.js")))
 
 
 async def _send(file: Path, kind: str, _: web.Request) -> web.FileResponse:
@@ -68,7 +64,4 @@ async def _send(file: Path, kind: str, _: web.Request) -> web.FileResponse:
 
 
 async def _send_plotly(request: web.Request) -> web.FileResponse:
-    file = plotly_file()
-    if file is None:
-        raise web.HTTPNotFound(text="plotly is not installed. Remedy: pip install plotly\n")
-    return await _send(file, "text/javascript", request)
+    return await _send(plotly_file(), "text/javascript", request)

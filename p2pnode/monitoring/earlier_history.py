@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 from pydantic import BaseModel, ValidationError
@@ -49,15 +50,6 @@ class _Evaluation(BaseModel):
     accuracy: float | None
     training_loss: float | None = None
 
-    def as_json(self) -> EvaluationJson:
-        return {
-            "step": self.step,
-            "time": self.time,
-            "loss": self.loss,
-            "accuracy": self.accuracy,
-            "training_loss": self.training_loss,
-        }
-
 
 class _History(BaseModel):
     members: list[str]
@@ -81,4 +73,4 @@ def read_history(path: Path, names: Sequence[str]) -> tuple[list[Step], list[Eva
             steps.append(Step(one.step, one.time, one.loss, one.seconds, kept))
     except (ValidationError, AttributeError, KeyError, TypeError, ValueError) as error:
         raise ConfigError(f"{path}: it is no history", remedy="delete it", code="home.damaged-history") from error
-    return steps, [one.as_json() for one in earlier.measured]
+    return steps, [cast(EvaluationJson, one.model_dump()) for one in earlier.measured]

@@ -545,7 +545,7 @@ def test_tables_remain_without_plotly(browser, monkeypatch):
         assert "The tables have the same data" in await page.text("#distance")
         assert (await table(page, "#peers"))[7][0] == "node6"
 
-    monkeypatch.setattr(page_module, "plotly_file", lambda: None)
+    monkeypatch.setattr(page_module, "plotly_file", lambda: page_module.ASSETS / "missing.js")
     looking(browser, work)
 
 

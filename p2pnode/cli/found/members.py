@@ -196,12 +196,9 @@ def join_network(home: options.HomeFolder, passphrase_file: options.PassphraseFi
     """
     from p2pnode.node.membership.joining import join
 
-    told: list[str] = []
-
+    @cache
     def waiting() -> None:
-        if not told:
-            told.append("")
-            print_status("[yellow]note[/]", "waits until enough members approve that this node joins")
+        print_status("[yellow]note[/]", "waits until enough members approve that this node joins")
 
     with Home(home).lock():
         genesis = asyncio.run(join(Home(home), passphrase_prompt(passphrase_file), waiting))

@@ -6,8 +6,8 @@ The content comes from the scores in the runs' results. Those of peers are claim
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
-from typing import TypeVar
+from dataclasses import asdict, dataclass, field
+from typing import TypeVar, cast
 
 from p2pnode.cli.inspect.site_report import read_results
 from p2pnode.config.genesis import Genesis
@@ -159,13 +159,7 @@ def _measures(genesis: Genesis, runs: Iterable[_RunScores]) -> tuple[str, str]:
 
 
 def _as_json(summary: Summary) -> OverSitesJson:
-    return {
-        "value": summary.value,
-        "interval": summary.interval,
-        "method": summary.method,
-        "sites": summary.sites,
-        "needed": summary.needed,
-    }
+    return cast(OverSitesJson, asdict(summary))
 
 
 def _figure(score: ScoreJson | None, measure: str) -> Figure:

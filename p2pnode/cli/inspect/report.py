@@ -404,8 +404,7 @@ def _pair(spread: Spread | None) -> tuple[float, float | None] | None:
 
 def _page(data: _Data, found: _Study) -> str:
     """The HTML with all data and scripts, and a policy that allows only these scripts."""
-    scripts = filter(None, [plotly_file()])
-    texts = [file.read_text(encoding="utf-8") for file in (*scripts, *(ASSETS / name for name in _SCRIPTS))]
+    texts = [file.read_text(encoding="utf-8") for file in (plotly_file(), *(ASSETS / name for name in _SCRIPTS))]
     hashes = " ".join(f"'sha256-{base64.b64encode(sha256(text.encode()).digest()).decode()}'" for text in texts)
     page = (ASSETS / "index.html").read_text(encoding="utf-8")
     parts = {

@@ -5,8 +5,8 @@ of the cores that the nodes get on a machine with other work.
 """
 
 import asyncio
+import os
 import ssl
-import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -18,6 +18,7 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from typing import TypeAlias, cast
 
 import numpy as np
+import psutil
 import torch
 import uvloop
 
@@ -69,11 +70,9 @@ MESSAGE = bytes(150)
 """As long as a signed header."""
 
 _SPIN = """
-import sys, time
-while True:
+import os, sys
+while os.getppid() == int(sys.argv[1]):
     for _ in range(500000): pass
-    sys.stdout.write(f"{time.process_time()}\\n")
-    sys.stdout.flush()
 """
 
 Part: TypeAlias = str | Aggregation
@@ -227,26 +226,19 @@ def _processor_seconds(run: Callable[[], object]) -> float:
 def _background_load(others: int) -> Iterator[BackgroundLoad]:
     """Load the cores like `others` further nodes, and measure how much of them one node more would get."""
     load = BackgroundLoad(1.0)
-    command = [sys.executable, "-S", "-c", _SPIN]
+    command = [sys.executable, "-S", "-c", _SPIN, str(os.getpid())]
     # A process group of their own: Ctrl-C reaches this process only, which ends them.
-    processes = [subprocess.Popen(command, stdout=subprocess.PIPE, process_group=0) for _ in range(others)]
-    outputs = [process.stdout for process in processes if process.stdout is not None]
+    processes = [psutil.Popen(command, process_group=0) for _ in range(others)]
     try:
-        first = [float(output.readline()) for output in outputs]
-        began = time.monotonic()
+        for process in processes:
+            process.cpu_percent()  # The next call measures from this one on.
         yield load
+        if others:
+            load.cores = min(usable_cores(), fmean(one.cpu_percent() for one in processes) / 100 * (others + 1))
+    finally:
         for process in processes:
             process.kill()
-        seconds = time.monotonic() - began
-        if others:
-            complete = [output.read().split(b"\n")[:-1] for output in outputs]
-            used = sum(float(lines[-1]) - before for lines, before in zip(complete, first, strict=True) if lines)
-            load.cores = min(usable_cores(), used / seconds * (others + 1) / others)
-    finally:
-        for process, output in zip(processes, outputs, strict=True):
-            process.kill()
             process.wait()
-            output.close()
 
 
 class _End(asyncio.Protocol):

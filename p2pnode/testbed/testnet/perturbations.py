@@ -15,7 +15,6 @@ from pydantic import Field
 
 from p2pnode.config.settings import Settings, load
 from p2pnode.errors import ConfigError
-from p2pnode.outputs.summary import PlannedFaultJson, RecoveryJson, SplitJson
 
 Kind: TypeAlias = Literal["kill", "restart", "pause", "power-cut", "full", "liar", "disconnect", "partition", "slow"]
 
@@ -74,18 +73,6 @@ class Perturbation(Settings):
 
     def __str__(self) -> str:
         return f"{self.kind} of {', '.join(self.nodes)}"
-
-    def as_json(self) -> PlannedFaultJson:
-        found: PlannedFaultJson = {"kind": self.kind, "nodes": self.nodes}
-        if self.at_step is not None:
-            found["at_step"] = self.at_step
-        if self.at_s is not None:
-            found["at_s"] = self.at_s
-        if self.for_s is not None:
-            found["for_s"] = self.for_s
-        if self.megabits is not None:
-            found["megabits"] = self.megabits
-        return found
 
 
 class Perturbations(Settings):
@@ -262,9 +249,6 @@ class Split:
     quorum: int
     stepped: tuple[str, ...]
 
-    def as_json(self) -> SplitJson:
-        return {"sides": self.sides, "quorum": self.quorum, "stepped": self.stepped}
-
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
@@ -283,16 +267,6 @@ class Recovery:
     missing: tuple[str, ...] = ()
     split: Split | None = None
     lost: tuple[str, ...] = ()
-
-    def as_json(self) -> RecoveryJson:
-        split = None if self.split is None else self.split.as_json()
-        return {
-            "first_s": self.first_s,
-            "seconds": self.seconds,
-            "missing": self.missing,
-            "split": split,
-            "lost": self.lost,
-        }
 
 
 def verdict(

@@ -6,13 +6,14 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import chain, zip_longest
+from typing import cast
 
 from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD
 from p2pnode.node.endings.record import read_record
-from p2pnode.outputs.summary import SummaryJson
+from p2pnode.outputs.summary import PerturbationJson, SummaryJson
 from p2pnode.storage.homes.run_sets import has_left
 from p2pnode.testbed.testnet.containers import ContainerProvider
 from p2pnode.testbed.testnet.netns import NetnsProvider
@@ -269,7 +270,7 @@ class PerturbedTestnet(Testnet):
         return summary | {
             "recover_s": planned.recover_s,
             "perturbations": [
-                {**one.as_json(), "outcome": outcome.as_json() if outcome else None}
+                cast(PerturbationJson, one.model_dump(exclude_none=True) | {"outcome": outcome and asdict(outcome)})
                 for one, outcome in zip_longest(planned.perturbation, self.recovered)
             ],
             "failures": summary["failures"]

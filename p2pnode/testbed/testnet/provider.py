@@ -16,6 +16,8 @@ from functools import cache
 from itertools import cycle, islice
 from typing import ClassVar, NotRequired, Self, TypedDict, final
 
+import psutil
+
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.node.membership.network_creation import MemberSpec
@@ -248,11 +250,4 @@ def run_tool(command: Sequence[str], *, check: bool = True) -> str:
 def is_abandoned(name: str, prefix: str) -> bool:
     """Whether the process whose id follows the prefix has ended, so that nobody else removes what it made."""
     owner = re.match(rf"{prefix}(\d+)", name)
-    try:
-        if owner is not None:
-            os.kill(int(owner[1]), 0)
-    except ProcessLookupError:
-        return True
-    except PermissionError:  # another user's process runs
-        return False
-    return False
+    return owner is not None and not psutil.pid_exists(int(owner[1]))
