@@ -5,7 +5,7 @@ number of series.
 """
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from prometheus_client import ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
@@ -79,10 +79,7 @@ def _node_metrics(status: StatusJson) -> Iterator[Metric]:
 def _proposals(status: StatusJson) -> Metric:
     approved = [status["name"] in one["approved"] for one in status["proposals"]]
     what = "Open changes of the network, by whether this node approves them."
-    family = GaugeMetricFamily("p2pnode_proposals", what, labels=["approved"])
-    for answer, wanted in (("yes", True), ("no", False)):
-        family.add_metric([answer], approved.count(wanted))
-    return family
+    return _gauges("proposals", what, "approved", {"yes": approved.count(True), "no": approved.count(False)})
 
 
 def _member_metrics(status: StatusJson) -> Iterator[Metric]:
@@ -109,12 +106,8 @@ def _peer_metrics(status: StatusJson) -> Iterator[Metric]:
     yield _flags("peer_awaited", "Whether the node waits for the member's vector.", names, status["waiting_for"])
     yield _flags("peer_banned", "Whether the member is banned.", names, status["banned"])
     late = {one["peer"]: one["seconds"] for one in status["late"]}
-    overdue = GaugeMetricFamily(
-        "p2pnode_peer_late_seconds", "How long the node has waited for a late member.", None, ["peer"]
-    )
-    for name in names:
-        overdue.add_metric([name], late.get(name, 0.0))
-    yield overdue
+    overdue = {name: late.get(name, 0.0) for name in names}
+    yield _gauges("peer_late_seconds", "How long the node has waited for a late member.", "peer", overdue)
     whole = (([link["peer"]], link["vectors"]) for link in status["links"])
     yield _counter("peer_vectors_received", "Vectors received completely from a member.", ["peer"], whole)
     way = ["peer", "plane", "direction"]
@@ -142,12 +135,16 @@ def _counter(name: str, help_text: str, labels: list[str], samples: Iterable[tup
     return family
 
 
+def _gauges(name: str, help_text: str, label: str, values: Mapping[str, float]) -> Metric:
+    family = GaugeMetricFamily(f"p2pnode_{name}", help_text, labels=[label])
+    for key, value in values.items():
+        family.add_metric([key], value)
+    return family
+
+
 def _flags(name: str, help_text: str, names: list[str], true: list[str]) -> Metric:
     """1 for each peer in `true`, else 0."""
-    family = GaugeMetricFamily(f"p2pnode_{name}", help_text, labels=["peer"])
-    for peer in names:
-        family.add_metric([peer], float(peer in true))
-    return family
+    return _gauges(name, help_text, "peer", {peer: float(peer in true) for peer in names})
 
 
 def _or_nan(value: float | None) -> float:

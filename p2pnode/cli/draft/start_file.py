@@ -141,23 +141,14 @@ def _with_layout(schema: DataSchema, data: Data, file: Path) -> DataSchema:
     """A model's schema. The options that would infer one may repeat it, and may choose the header and the group."""
     target, columns = schema.target, {name_key(column.name): column for column in schema.columns}
     assert target is not None
-    if data.target and not _names_target(data.target, target):
-        raise ConfigError(
-            f"{file}: it predicts {_outcome(schema)}",
-            remedy=f"leave out --target, or {ANEW}",
-            code="start.other-target",
-        )
+    contradicts = {"target": data.target and not _names_target(data.target, target)}
     for option, given, column in (("time", data.time, schema.time), ("exposure", data.exposure, schema.exposure)):
-        if given and (column is None or name_key(given) != name_key(column.name)):
-            raise ConfigError(
-                f"{file}: it predicts {_outcome(schema)}",
-                remedy=f"leave out --{option}, or {ANEW}",
-                code="start.other-target",
-            )
-    if data.counts and schema.loss != "poisson":
+        contradicts[option] = given and (column is None or name_key(given) != name_key(column.name))
+    contradicts["counts"] = data.counts and schema.loss != "poisson"
+    for option in filter(contradicts.get, contradicts):
         raise ConfigError(
             f"{file}: it predicts {_outcome(schema)}",
-            remedy=f"leave out --counts, or {ANEW}",
+            remedy=f"leave out --{option}, or {ANEW}",
             code="start.other-target",
         )
     if read := [name for name in _listed(data.ignore) if name_key(name) in columns]:

@@ -56,13 +56,11 @@ class Poisoner:
         target: for the gradient of the poisoned batch. `ascent`: as far against the honest one as possible.
             `orthogonal`: at a right angle to it. `alie`: as many standard deviations below it as possible.
         auxiliary: the attacker's data. Nodes with equal models get the same poison. None: it has the batch alone.
-        size: samples that it draws from them for each model.
     """
 
     share: float
     target: PoisonTarget = "ascent"
     auxiliary: Samples | None = None
-    size: int = AUXILIARY
     _latest: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict, init=False, repr=False, compare=False)
     """The poison for one model, by its checksum: a trainer may pass each sample of a step by itself."""
 
@@ -90,7 +88,7 @@ class Poisoner:
         model = _checksum([*nn.Module.parameters(module), torch.tensor(features.shape[1:], device="cpu")])
         if (found := self._latest.get(model)) is None:
             with seeded(np.random.SeedSequence(model), features.device):
-                drawn, classes = self.auxiliary.take(torch.randperm(len(self.auxiliary), device="cpu")[: self.size])
+                drawn, classes = self.auxiliary.take(torch.randperm(len(self.auxiliary), device="cpu")[:AUXILIARY])
                 drawn = drawn.to(features)
                 drawn = channels_last(drawn) if features.dim() == 4 and features.stride(1) == 1 else drawn
                 alike = drawn.shape[1:] == features.shape[1:]  # not if each batch is padded to its own length

@@ -116,14 +116,14 @@ def along(context: AttackContext, direction: Tensor) -> Callable[[float], float]
     return lambda factor: _displacement(context, honest, mean, torch.add(mean, short, alpha=factor), centre)
 
 
-def line_search(gain: Callable[[float], float], evaluations: int = EVALUATIONS) -> float:
+def line_search(gain: Callable[[float], float]) -> float:
     """An x ≥ 0 with a large gain(x), never below gain(0).
 
     Steps double from 1 on while each improves the gain. Then they shrink, and alternate around the best x.
     """
     best, most = 0.0, gain(0.0)
     at, step, growing = 0.0, 1.0, True
-    for _ in range(evaluations - 1):
+    for _ in range(EVALUATIONS - 1):
         at = best + step if growing else abs(at + step if at < best else at - step)
         gained = gain(at)
         growing = growing and gained > most

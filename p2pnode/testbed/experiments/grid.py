@@ -36,7 +36,7 @@ from p2pnode.aggregation import registry as rules
 from p2pnode.config.alternatives import naming_alternatives
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.config.recipe_templates import RECIPES
-from p2pnode.config.settings import Settings, check, declaration
+from p2pnode.config.settings import Settings, check, declaration, require_known
 from p2pnode.config.settings.remedies import with_keys
 from p2pnode.config.settings.table import OPTIONS, Entry, require_compatible
 from p2pnode.errors import ConfigError
@@ -285,12 +285,8 @@ class TrialSettings(_Shared):
             ("broadcast", chosen.broadcast, BROADCASTS),
             ("schedule", self.schedule, _SCHEDULES),
         ):
-            if name is not None and name not in known:
-                raise ConfigError(
-                    f"{key} = {name!r}: no such {key}",
-                    remedy=f"choose one of {', '.join(known)}",
-                    code="settings.unknown-name",
-                )
+            if name is not None:
+                require_known(key, name, known)
         named = [name for name in attack if name not in ("twins", WORST)]
         check_attacks(named)
         backdoor_among(named)  # raises if there are several

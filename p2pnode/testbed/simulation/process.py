@@ -1,12 +1,12 @@
 """A simulated process: a node's core, its memory, and the disk that survives a crash."""
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
 from math import inf
 from random import Random
-from typing import Any, Protocol
+from typing import Any, TypeAlias
 
 from p2pnode.aggregation.basis import Basis
 from p2pnode.arrays.vectors import Vector, WireVector
@@ -36,6 +36,7 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.testbed.attacks.byzantine_node import ByzantineNode
 from p2pnode.testbed.attacks.forged_messages import Sign
+from p2pnode.testbed.simulation.learners import RandomLearner, SimulatedTrainer
 from p2pnode.testbed.simulation.links import VectorLink
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.training.parameters.rotation import slice_bases
@@ -47,31 +48,7 @@ RESERVED_STEPS = (0, 1, 3, 8)
 """Each node reserves one of these numbers of steps at a time, within the limit of a real node, or 1 if that is 0."""
 
 
-class Learner(Protocol):
-    length: int
-
-    @property
-    def basis(self) -> Basis: ...
-
-    def train(self, step: int) -> Vector: ...
-
-    def prefetch_gradient(self, step: int, announced: WireVector) -> None: ...
-
-    def differentiate(self, step: int, model: Vector) -> Vector: ...
-
-    def descend(self, step: int, direction: Vector) -> Vector: ...
-
-    def mix(
-        self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None, members: Sequence[PeerId]
-    ) -> tuple[Vector, tuple[int, ...]]: ...
-
-    def resynchronise(self, step: int, exchange: int, rows: Sequence[WireVector]) -> Vector: ...
-
-    def adopt(self, step: int, vector: Vector) -> Vector: ...
-
-    def state(self) -> Any: ...  # noqa: ANN401  opaque to others
-
-    def restore(self, state: Any) -> None: ...  # noqa: ANN401
+Learner: TypeAlias = RandomLearner | SimulatedTrainer
 
 
 class Disk:

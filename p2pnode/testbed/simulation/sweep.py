@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
-from functools import cache, partial
+from dataclasses import dataclass, field, fields, replace
+from functools import cache
 from hashlib import blake2b
 from pathlib import Path
 from random import Random
@@ -252,13 +252,7 @@ class Sweep:
                 raise error.reworded(error.text + further) from error
             raise error.reworded(error.text, error.remedy + further) from error
         for schedule in self.schedules:
-            if schedule not in SCHEDULE_NAMES:
-                known = ", ".join([ALL, *SCHEDULE_NAMES])
-                raise ConfigError(
-                    f"schedule = {schedule!r}: no such schedule",
-                    remedy=f"choose one of {known}",
-                    code="settings.unknown-name",
-                )
+            require_known("schedule", schedule, (ALL, *SCHEDULE_NAMES))
         for placement in self.placements:
             require_known("colluders", placement, (ALL, *PLACEMENTS))
         if self.byzantine > self.f and not self.beyond_the_bound:
@@ -467,19 +461,10 @@ class SweepTotals:
     smaller_batches: dict[str, int] = field(default_factory=dict)
 
     def add(self, other: "SweepTotals") -> None:
-        self.runs += other.runs
-        self.broken += other.broken
-        self.deliveries += other.deliveries
-        self.messages += other.messages
-        self.sent_bytes += other.sent_bytes
-        self.quiet_messages += other.quiet_messages
-        self.quiet_bytes += other.quiet_bytes
-        self.virtual_seconds += other.virtual_seconds
-        self.convicted += other.convicted
-        self.accuracies += other.accuracies
-        self.digests += other.digests
-        self.backdoor_rates += other.backdoor_rates
-        self.excused += other.excused
+        for name in {one.name for one in fields(self)} - {"smaller_batches"}:
+            total = getattr(self, name)
+            total += getattr(other, name)
+            setattr(self, name, total)
         self.smaller_batches = self.smaller_batches or other.smaller_batches
 
     @property
@@ -496,9 +481,10 @@ class SweepTotals:
 
 
 class ProgressTracker:
-    """Calls `report` with the number of steps that all honest nodes have taken, whenever it grows."""
+    """Calls `report` with the number of steps that all honest nodes have taken, plus `before`, whenever it grows."""
 
-    def __init__(self, honest: int, report: Callable[[int], None]) -> None:
+    def __init__(self, honest: int, report: Callable[[int], None], before: int = 0) -> None:
+        self._before = before
         self._taken: dict[PeerId, int] = {}
         self._honest = honest
         self._report = report
@@ -510,7 +496,7 @@ class ProgressTracker:
         slowest = min(self._taken.values())
         if len(self._taken) == self._honest and slowest > self._slowest:
             self._slowest = slowest
-            self._report(slowest)
+            self._report(self._before + slowest)
 
 
 @user_code_errors()
@@ -585,15 +571,8 @@ def run_all(
 def _one_by_one(sweep: Sweep, seeds: range, stepped: Callable[[int], None] | None) -> Iterator[SweepTotals]:
     workers = usable_cores()
     for index, seed in enumerate(seeds):
-        if stepped is None:
-            yield run_one(sweep, seed, workers)
-        else:
-            progress = ProgressTracker(sweep.nodes - sweep.byzantine, partial(_offset, stepped, index * sweep.steps))
-            yield run_one(sweep, seed, workers, progress.adopted)
-
-
-def _offset(stepped: Callable[[int], None], before: int, steps: int) -> None:
-    stepped(before + steps)
+        progress = stepped and ProgressTracker(sweep.nodes - sweep.byzantine, stepped, before=index * sweep.steps)
+        yield run_one(sweep, seed, workers, progress.adopted if progress else None)
 
 
 def _in_order(sweep: Sweep, seeds: range) -> Iterator[SweepTotals]:

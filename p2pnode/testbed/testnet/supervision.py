@@ -5,10 +5,9 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from safetensors import SafetensorError, safe_open
-
 from p2pnode.monitoring.activity import describe_work
 from p2pnode.node.endings.record import read_record
+from p2pnode.storage.homes.run_files import step_of
 from p2pnode.testbed.testnet.provider import NodeView
 
 BUSY_STALLS = 60
@@ -95,8 +94,4 @@ def _describe_checkpoints(nodes: Sequence[NodeView], folder: Path) -> str:
 def _saved_steps(node: NodeView) -> int:
     if node.pid is None and node.exit is None:  # it never started, so the home may be an earlier run's
         return 0
-    try:
-        with safe_open(node.home.checkpoint, framework="numpy") as file:
-            return int(file.metadata()["step"])
-    except (OSError, SafetensorError):
-        return 0
+    return step_of(node.home.checkpoint) or 0
