@@ -11,7 +11,7 @@ from p2pnode.outputs.history import HistoryJson
 from p2pnode.outputs.joining import JoiningJson
 from p2pnode.outputs.left_out import LeftOutJson
 from p2pnode.outputs.preferred import PreferredJson
-from p2pnode.outputs.result import LoweredJson, PrivacyJson, SamplesJson
+from p2pnode.outputs.result import PrivacyJson, SamplesJson
 from p2pnode.outputs.scores import ScoresJson
 from p2pnode.outputs.status import RunStateJson
 from p2pnode.outputs.study import StudyTableJson
@@ -50,8 +50,6 @@ class MemberJson(TypedDict):
     """The first digits of its public key; null if it has left."""
     counted: int
     """The number of aggregations in which its vector counted."""
-    weight: float | None
-    """The mean share of its vectors that the rule kept, over the steps in the history; null if that is unknown."""
 
 
 class CurvesJson(TypedDict):
@@ -150,8 +148,6 @@ class SiteOutcomeJson(TypedDict):
     """The ranges of the steps that it missed."""
     account: AccountJson
     """How the members' updates compare."""
-    lowered: list[LoweredJson] | None
-    """The members whose weights the rule's memory has lowered."""
     accuracy: float | None
     """The final model's accuracy or first metric."""
     loss: float | None

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 from p2pnode.cli.inspect import study
@@ -85,7 +84,7 @@ def site_report(home: Home, estimates: EstimatesJson | None = None, last: LastSt
             **_setting(genesis, plain),
             **_outcome(result, plain),
             "early_end": early_end,
-            "members": _members(genesis, result, history),
+            "members": _members(genesis, result),
             "contributions": None if last else _contributions(home, genesis),
             "curves": None if history is None else _curves(history),
             "warnings": _warnings(logged.found, result, plain),
@@ -157,7 +156,6 @@ def _outcome(result: ResultJson, plain: Callable[[str], str]) -> SiteOutcomeJson
         "seen": result.get("seen"),
         "missed": result.get("missed"),
         "account": account_in(result),
-        "lowered": result.get("lowered"),
         "accuracy": result.get("accuracy"),
         "loss": result.get("loss"),
         "metrics": result.get("metrics"),
@@ -183,17 +181,13 @@ def _date(seconds: float | None) -> str | None:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC") if seconds else None
 
 
-def _members(genesis: Genesis, result: ResultJson, history: HistoryJson | None) -> list[MemberJson]:
+def _members(genesis: Genesis, result: ResultJson) -> list[MemberJson]:
     """The present members, and then those that left during the run."""
     keys = {member.name: member.public_key[:_KEY_DIGITS] for member in genesis.members}
-    aggregated, weights = result.get("aggregated", {}), {} if history is None else _weights(history)
-    weights |= {one["name"]: one["weight"] for one in account_in(result)["members"] if one["weight"] is not None}
+    aggregated = result.get("aggregated", {})
     # A round also lists members that abstained.
     counted = aggregated if genesis.resolved_recipe.consensus is None else result.get("included", aggregated)
-    return [
-        {"name": name, "key": keys.get(name), "counted": counted.get(name, 0), "weight": weights.get(name)}
-        for name in {**keys, **aggregated}
-    ]
+    return [{"name": name, "key": keys.get(name), "counted": counted.get(name, 0)} for name in {**keys, **aggregated}]
 
 
 def _contributions(home: Home, genesis: Genesis) -> ContributionsJson | None:
@@ -205,16 +199,6 @@ def _contributions(home: Home, genesis: Genesis) -> ContributionsJson | None:
         if (record := contributions_in(home, genesis, step)) is not None:
             return record.as_json()
     return None
-
-
-def _weights(history: HistoryJson) -> dict[str, float]:
-    """The mean share of each member's vectors that the rule kept, over the steps in the history."""
-    views = [view for step in history["steps"] if (view := step["exchanges"][0]) is not None]
-    kept = {
-        name: [1 - share for view in views if (share := view["excluded"][place]) is not None]
-        for place, name in enumerate(history["members"])
-    }
-    return {name: fmean(shares) for name, shares in kept.items() if shares}
 
 
 def _curves(history: HistoryJson) -> CurvesJson:
