@@ -19,7 +19,7 @@ from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.found import addresses, admissions
 from p2pnode.cli.found.consent import has_terminal, require_yes
 from p2pnode.cli.found.network_view import NetworkView, NewF, Steps, still_missing
-from p2pnode.cli.rendering import ID_DIGITS
+from p2pnode.cli.rendering.cells import ID_DIGITS
 from p2pnode.config.changes import ChangeDocument, describe
 from p2pnode.config.genesis import Member
 from p2pnode.config.identity.passphrase import passphrase_prompt

@@ -6,13 +6,14 @@ from typing import Annotated, Literal
 
 import typer
 
-from p2pnode.cli import rendering
 from p2pnode.cli.agreement import began_as
 from p2pnode.cli.console import print_result, print_status, warn_of_suffix
 from p2pnode.cli.failures import failure_near, failure_of, warn_of, warn_of_file, warn_of_verdicts
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
 from p2pnode.cli.kept import Kept, kept_for_export, kept_or_own, note_better_kept
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
+from p2pnode.cli.rendering import results
+from p2pnode.cli.rendering.cells import few
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
@@ -98,7 +99,7 @@ def export(
         text += f"\nwithout  {result['without']}: load it with strict=False"
     if "outside_state" in result:
         text += (
-            f"\nwithout  {rendering.few(result['outside_state'], 3)}: no state_dict holds these, so your code "
+            f"\nwithout  {few(result['outside_state'], 3)}: no state_dict holds these, so your code "
             "makes them. If it draws them at random, copy them from the network's start.safetensors. If training "
             "changes them, make them persistent buffers"
         )
@@ -160,7 +161,7 @@ def _onnx_text(result: OnnxExportJson) -> str:
     lines = [f"onnx     {result['onnx']}: {_which_model(result)}" + set_words.left_out_line(result.get("left_out"))]
     for side, tensors in (("inputs", result["inputs"]), ("outputs", result["outputs"])):
         values = [f"{one['name']} {one['type']}[{', '.join(map(str, one['shape']))}]" for one in tensors]
-        lines.append(f"{side:8} {rendering.few(values, 3)}")
+        lines.append(f"{side:8} {few(values, 3)}")
     lines.append(f"source   the safetensors export with the SHA-256 {result['source_sha256']}")
     if result["source_certified"]:
         lines.append("unsigned the certificate covers that export, and not this file")
@@ -316,6 +317,6 @@ def evaluate(
     if "left_out" in result:
         result_of = f"{result['task']} without {result['left_out']}"
         print_status("[yellow]warning[/]", f"{what}: {set_words.not_the_networks(result['left_out'])}")
-        print_result(result, lambda _: rendering.evaluation(result | {"task": result_of}), as_json=as_json)
+        print_result(result, lambda _: results.evaluation(result | {"task": result_of}), as_json=as_json)
     else:
-        print_result(result, rendering.evaluation, as_json=as_json)
+        print_result(result, results.evaluation, as_json=as_json)

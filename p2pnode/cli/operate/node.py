@@ -7,15 +7,17 @@ from typing import Annotated
 
 import typer
 
-from p2pnode.cli import options, rendering
+from p2pnode.cli import options
 from p2pnode.cli.console import answer, print_result, print_status
 from p2pnode.cli.operate.finished import FinishedNode, finished_node, last_known
 from p2pnode.cli.operate.top import EVERY_S, homes_of
 from p2pnode.cli.operate.top import show as show_nodes
 from p2pnode.cli.options import one_of
+from p2pnode.cli.rendering import results
 from p2pnode.cli.rendering.account import account_table
 from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.cli.rendering.node_status import final_status
+from p2pnode.cli.rendering.node_status import status as status_table
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError
@@ -72,7 +74,7 @@ def doctor(
 
         findings = examine(Home(home), patience, passphrase_prompt(passphrase_file))
     found = [finding.as_json() for finding in findings]
-    print_result(found, lambda _: rendering.findings(found), as_json=as_json)
+    print_result(found, lambda _: results.findings(found), as_json=as_json)
     if any(finding.verdict == "bad" for finding in findings):
         raise typer.Exit(EXIT_FAILED)
 
@@ -209,14 +211,14 @@ def status(
     if page:
         print(f"http://{place.admin.read_text(encoding='utf-8').strip()}/")
     elif as_json:
-        print_result(found, rendering.status, as_json=True)
+        print_result(found, status_table, as_json=True)
     else:
         _print_status(place, found)
 
 
 def _print_status(home: Home, found: StatusJson) -> None:
     answer.print(Headlines(headlines([Observation.of(found, home=home)])), soft_wrap=True)
-    print_result(found, rendering.status, as_json=False)
+    print_result(found, status_table, as_json=False)
     answer.print(account_table(account_in(found)))
 
 

@@ -21,7 +21,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.operate.finished import FinishedNode, finished_node
-from p2pnode.cli.rendering import ID_DIGITS, few, number
+from p2pnode.cli.rendering.cells import ID_DIGITS, few, number
 from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError

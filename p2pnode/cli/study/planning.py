@@ -6,11 +6,12 @@ from typing import Annotated
 
 import typer
 
-from p2pnode.cli import options, rendering
+from p2pnode.cli import options
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, Repeated, flatten_options
+from p2pnode.cli.rendering.plan import forecast
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings.declaration import Choices
@@ -132,7 +133,7 @@ def plan(
     data_dir, start_bytes = None if folder is None else Path(folder), len(spec.start) if spec else 4 * (size or 0)
     estimate = plan(values, nodes, data_dir, rate, own, start_bytes, devices, fits_batch=chosen.local_batch is None)
     estimate["sole_relays"] = relays
-    print_result(estimate, lambda _: rendering.forecast(estimate), as_json=as_json)
+    print_result(estimate, lambda _: forecast(estimate), as_json=as_json)
     for relay in relays:
         print_status("[yellow]note[/]", f"the network stops if the relay {relay} does. Remedy: add a second relay")
 

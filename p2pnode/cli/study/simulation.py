@@ -6,12 +6,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pnode.cli import options, rendering
+from p2pnode.cli import options
 from p2pnode.cli.console import answer, people, print_findings, print_result
 from p2pnode.cli.draft.data_options import refuse_unread_pictures
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, Repeated, flatten_options
 from p2pnode.cli.options import names
+from p2pnode.cli.rendering import results
+from p2pnode.cli.rendering.progress import Bar
 from p2pnode.config.alternatives import naming_alternatives
 from p2pnode.config.secure_aggregation import resolve_collusion
 from p2pnode.config.settings.declaration import Choices
@@ -233,14 +235,14 @@ def _simulate(sweep: "Sweep", seeds: range, *, show: bool, as_json: bool) -> Non
 
     began = time.monotonic()
     unit, each = ("runs", 1) if sweep.train is None else ("steps", sweep.steps)
-    with rendering.Bar(people, len(seeds) * each, quiet=as_json, unit=unit) as bar:
+    with Bar(people, len(seeds) * each, quiet=as_json, unit=unit) as bar:
         stepped = None if sweep.train is None else bar.advance
         tally = run_all(sweep, seeds, lambda so_far: bar.show(so_far.runs * each, len(so_far.broken)), stepped)
     if sweep.train is not None and tally.smaller_batches:
         print_findings([batch_note(sweep.train.local_batch, tally.smaller_batches, sweep.nodes)])
     result = summary(sweep, tally, began)
-    print_result(result, rendering.simulation, as_json=as_json)
-    lines = rendering.violations(result)
+    print_result(result, results.simulation, as_json=as_json)
+    lines = results.violations(result)
     if tally.excused:
         lines.append(
             f"In {tally.excused:,} of {tally.runs:,} runs, a guarantee failed that the change had given up: more "

@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 import typer
 from rich.progress import Progress
 
-from p2pnode.cli import rendering
 from p2pnode.cli.console import people, print_result, print_status
 from p2pnode.cli.options import AsJson, DataDir
+from p2pnode.cli.rendering import results
 from p2pnode.training.tasks.registry import TASKS
 
 commands = typer.Typer()
@@ -55,7 +55,7 @@ def sign(
         )
     if result["note"]:
         print_status("[yellow]note[/]", result["note"])
-    print_result(result, rendering.signed_data, as_json=as_json)
+    print_result(result, results.signed_data, as_json=as_json)
 
 
 @taggants.command()
@@ -81,4 +81,4 @@ def audit(
     """
     from p2pnode.taggants.suspects import audit_models
 
-    print_result(audit_models(model, keys, task, data_dir), rendering.audits, as_json=as_json)
+    print_result(audit_models(model, keys, task, data_dir), results.audits, as_json=as_json)

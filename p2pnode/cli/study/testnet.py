@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.aggregation.registry import own_rule_file
-from p2pnode.cli import rendering, scores
+from p2pnode.cli import scores
 from p2pnode.cli.console import answer, people, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Compare, Data
@@ -20,9 +20,11 @@ from p2pnode.cli.flags import Repeated, flatten_options
 from p2pnode.cli.inspect.comparison import joining
 from p2pnode.cli.inspect.estimates import print_notes
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
+from p2pnode.cli.rendering import testnet as testnet_view
 from p2pnode.cli.rendering.account import account_table
 from p2pnode.cli.rendering.estimates import estimate_tables
 from p2pnode.cli.rendering.left_out import new_site_table, preferred_lines
+from p2pnode.cli.rendering.progress import Progress
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.cli.study.testnet_notes import Notes
 from p2pnode.config.settings.declaration import Choices, Tell
@@ -212,13 +214,13 @@ def run_testnet(
     if as_json:
         print(dump_json(summary, indent=2))
     else:
-        answer.print(rendering.opening(summary), soft_wrap=True, end="")
+        answer.print(testnet_view.opening(summary), soft_wrap=True, end="")
         if "leave_one_out" in summary:
             answer.print(preferred_lines(summary["leave_one_out"].get("preferred", {})), soft_wrap=True, end="")
-        answer.print(rendering.summary(summary, answer.width))
+        answer.print(testnet_view.summary(summary, answer.width))
         answer.print(account_table(account_in(summary)))
         if perturbations is not None:
-            answer.print(rendering.perturbations(summary))
+            answer.print(testnet_view.perturbations(summary))
         _print_results(summary, plan.out)
     notes.print_after(summary)
     if script and not as_json:
@@ -248,7 +250,7 @@ def _print_results(summary: SummaryJson, folder: Path) -> None:
         answer.print(new_site_table(left_out, names))
     if estimates is not None:
         answer.print(estimate_tables(estimates, names, answer.width), "")
-    answer.print(rendering.closing(summary, NetworkFolder(folder).summary), soft_wrap=True)
+    answer.print(testnet_view.closing(summary, NetworkFolder(folder).summary), soft_wrap=True)
     if estimates is not None:
         print_notes(estimates)
 
@@ -513,7 +515,7 @@ def _run(
                 plan.provider.signal(node, signal.SIGKILL)
 
     async def run() -> SummaryJson:
-        with rendering.Progress(people, plan, quiet=quiet) as progress:
+        with Progress(people, plan, quiet=quiet) as progress:
             task = asyncio.current_task()
             assert task is not None
             for number in stop_signals():

@@ -8,9 +8,13 @@ import pytest
 from rich.console import Console
 
 from p2pnode.aggregation.limits import limits
-from p2pnode.cli import rendering
+from p2pnode.cli.rendering import node_status
+from p2pnode.cli.rendering import plan as plan_view
+from p2pnode.cli.rendering import progress as progress_view
+from p2pnode.cli.rendering import testnet as testnet_view
 from p2pnode.cli.rendering.account import account_table
 from p2pnode.cli.rendering.headlines import Headlines
+from p2pnode.cli.rendering.progress import Progress
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.members.words import account_in
 from p2pnode.system.network_name import network_name
@@ -40,7 +44,7 @@ def rows(result):
     """The lines of each row by its name."""
     console = Console(width=160)
     with console.capture() as capture:
-        console.print(rendering.status(result))
+        console.print(node_status.status(result))
     lines = [line.strip("│ ") for line in capture.get().splitlines() if "│" in line]
     read = {}
     for key, value in ((key.strip(), value.strip()) for key, _, value in (line.partition("│") for line in lines)):
@@ -86,7 +90,7 @@ SUMMARY = {
 def test_summary_fits_narrow_terminals(width):
     console = Console(width=width)
     with console.capture() as capture:
-        console.print(rendering.summary(SUMMARY, width))
+        console.print(testnet_view.summary(SUMMARY, width))
     (row,) = (line for line in capture.get().splitlines() if "node0" in line)
     assert row.split() == [
         "node0", "0.9750", "0.0756", "200", "80%", "23.0", "22.0", "240", "0",
@@ -102,7 +106,7 @@ def printed(shown, width, **options):
 @pytest.mark.parametrize("name", ["node127", "university-hospital-" * 3])
 def test_summary_keeps_large_figures_whole_and_apart_at_80_columns(name):
     large = {"name": name, "loss": 3e30, "steps": 100_000, "bytes_sent": 2**36, "bytes_received": 2**36, "exit": -9}
-    shown = printed(rendering.summary(SUMMARY | {"honest": [SUMMARY["honest"][0] | large]}, 80), 80)
+    shown = printed(testnet_view.summary(SUMMARY | {"honest": [SUMMARY["honest"][0] | large]}, 80), 80)
     assert "0.9750 3.00e+30 100000 80% 65536.0 65536.0 240 signal 9" in " ".join(shown.split())
     assert name in "".join(line.partition(" ")[0] for line in shown.splitlines())
 
@@ -112,10 +116,10 @@ def test_summary_names_a_failure_first_and_then_every_proof_and_the_expelled_mem
     figures = ("steps_per_second", "accuracy_min", "accuracy_mean", "disagreement", "seconds", "startup_seconds")
     summary = SUMMARY | dict.fromkeys(figures, 1.0) | {"honest": [], "attackers": [], "evidence": proofs[:1]}
     summary |= {"proofs": proofs, "failures": ["node0: it skipped most steps"]}
-    lines = printed(rendering.opening(summary), 40, soft_wrap=True).splitlines()
+    lines = printed(testnet_view.opening(summary), 40, soft_wrap=True).splitlines()
     assert [line.split()[0] for line in lines] == ["failed", "proven", "proof", *["verify"] * 10]
     assert [line.split(maxsplit=1)[1] for line in lines[3:]] == [one["check"] for one in proofs]
-    closing = rendering.closing(summary, Path("summary.json")).plain
+    closing = testnet_view.closing(summary, Path("summary.json")).plain
     assert "against node54, 1 file\nexpelled      node63\n" in closing
 
 
@@ -136,7 +140,7 @@ def test_finished_node_shows_done_or_its_exit_code(code, result, shown):
     plan = TestnetConfig(Path("out"), {"training": {"steps": 200}}, 1, 0, (), None, 60.0)
     console = Console(width=120)
     with console.capture() as capture:
-        console.print(rendering.progress._live_table([node], plan))
+        console.print(progress_view._live_table([node], plan))
     (row,) = (line for line in capture.get().splitlines() if "node0" in line)
     cells = [cell.strip() for cell in row.strip("│ ").split("│")]
     assert f"{cells[1]} {cells[4]}" == shown
@@ -199,7 +203,7 @@ def test_status_tells_the_verdict_and_the_least_error():
 def test_plan_without_any_bound_says_so():
     console = Console(width=120)
     with console.capture() as capture:
-        console.print(rendering.plan._limits([asdict(limit) for limit in (*limits(7, 1), *limits(4, 2))]))
+        console.print(plan_view._limits([asdict(limit) for limit in (*limits(7, 1), *limits(4, 2))]))
     text = capture.get()
     assert text.count("no bound") == 3
     assert "0.447 G" in text
@@ -207,9 +211,9 @@ def test_plan_without_any_bound_says_so():
 
 def test_unchanged_progress_is_repeated_ever_more_rarely(monkeypatch):
     now, file = 0, StringIO()
-    monkeypatch.setattr(rendering.progress, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(progress_view, "time", SimpleNamespace(monotonic=lambda: now))
     plan = TestnetConfig(Path("out"), {"training": {"steps": 60}}, 1, 0, (), None, 60.0)
-    progress = rendering.Progress(Console(file=file), plan, quiet=True)
+    progress = Progress(Console(file=file), plan, quiet=True)
     for now in range(300):
         status = {"step": min(now // 5, 2), "accuracy": None, "waiting_for": [], "phase": "evaluating"}
         progress.show([NodeView("node0", Home(Path("node0")), honest=True, status=status)])
@@ -218,9 +222,9 @@ def test_unchanged_progress_is_repeated_ever_more_rarely(monkeypatch):
 
 def test_time_left_follows_the_pace_after_the_first_step(monkeypatch):
     now, file = 0, StringIO()
-    monkeypatch.setattr(rendering.progress, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(progress_view, "time", SimpleNamespace(monotonic=lambda: now))
     plan = TestnetConfig(Path("out"), {"training": {"steps": 62}}, 1, 0, (), None, 60.0)
-    progress = rendering.Progress(Console(file=file), plan, quiet=True)
+    progress = Progress(Console(file=file), plan, quiet=True)
     for now, step in ((50, 0), (100, 1), (110, 2), (640, 55)):  # noqa: B007  the clock reads it
         status = {"step": step, "accuracy": None, "waiting_for": [], "phase": "waiting"}
         progress.show([NodeView("node0", Home(Path("node0")), honest=True, status=status)])

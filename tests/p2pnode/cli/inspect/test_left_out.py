@@ -171,7 +171,7 @@ def test_testnet_prints_its_estimates_and_its_figure_for_a_new_site_by_the_names
         (config := Home(folder / name).config).write_text(config.read_text().replace(".csv", "-ward.csv"))
     summary = SUMMARY | {"honest": [{"name": name} for name in ROWS]}
     (folder / "summary.json").write_text(json.dumps(summary))
-    monkeypatch.setattr("p2pnode.cli.rendering.closing", lambda *_: "")
+    monkeypatch.setattr("p2pnode.cli.rendering.testnet.closing", lambda *_: "")
     _print_results(summary, folder)
     shown = " ".join(capsys.readouterr().out.split())
     expected = "b-ward (b) 160 0.", "expect the AUC", "odds ratios of died = 1", "age, per unit 1.0", "all sites 720"

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from p2pnode.cli import rendering
+from p2pnode.cli.rendering import testnet as testnet_view
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.leave_one_out import without
 from p2pnode.config.site.node_config import NodeConfig
@@ -168,7 +168,7 @@ def test_set_under_attack_survives_a_kill_and_reports_its_alarms(call, warm, tmp
     assert found["alarms"]["success_without_alarm"] <= found["alarms"]["success"] == summary["backdoor_success"]
     assert summary["perturbations"][0]["outcome"]["missing"] == []
     assert set_of(testnet.Home(tmp_path / "net" / "node0")).main.present
-    shown = rendering.closing(summary, tmp_path).plain
+    shown = testnet_view.closing(summary, tmp_path).plain
     assert f"{found['alarms']['success_without_alarm']:.1%} without an alarm" in shown
     assert "leave one out complete and certified" in shown
     assert_quoted("docs/protect/leave-one-out.md", "backdoor  ", shown, "; they name.*")
