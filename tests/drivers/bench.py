@@ -31,7 +31,7 @@ class Bench(VirtualLoop):
         phases = PhaseTimer(("journal", "signatures"), "idle")
         self.context = DriverContext(
             core=Mock(done=False, done_peers=set()),
-            worker=Mock(enough=False, early_stop=None),
+            worker=Mock(model_step=0, enough=False, early_stop=None),
             mesh=Mock(Mesh, me=0),
             signer=Mock(DurableSigner),
             threads=Threads(Mock(_thread_name_prefix="worker"), Activity(), phases, self._fail),

@@ -42,6 +42,7 @@ class _Worker:
     """The part of a `Worker` that the drivers use. No callback and no score asks it to stop."""
 
     save_checkpoint: Callable[[], None]
+    model_step: int = 0
     enough: bool = False
     early_stop: tuple[int, str] | None = None
 
