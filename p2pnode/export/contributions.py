@@ -10,7 +10,7 @@ but not the sites' numbers of samples.
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal, Self, cast
 
 from pydantic import Field, model_validator
 
@@ -26,7 +26,7 @@ from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.member_counts import MemberCounts
 from p2pnode.node.runtime.spans import SPANS_MAX, Spans
 from p2pnode.node.runtime.tally import counts_up_to
-from p2pnode.outputs.export import ContributionsJson, MemberPartJson, RecordedJson
+from p2pnode.outputs.export import ContributionsJson, RecordedJson
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.sitedata.fit_record import read_fit
 from p2pnode.storage.homes.best_round import best_round
@@ -112,38 +112,15 @@ class Contributions(Settings):
     def as_json(self) -> ContributionsJson:
         """Returns the record as the commands show it, with each member's share and the members that rarely counted."""
         total = self.aggregations
-        members: dict[str, MemberPartJson] = {
-            name: {
-                "counted": part.counted,
-                "eligible": part.eligible,
-                "weight": part.weight,
-                "share": part.counted / total if total else None,
-            }
+        members = {
+            name: part.model_dump() | {"share": part.counted / total if total else None}
             for name, part in self.members.items()
         }
         rarely = [
             name for name, part in self.members.items() if part.counted < RARELY * total and name != self.left_out
         ]
-        record: ContributionsJson = {
-            "network": self.network,
-            "model": self.model,
-            "stated_by": self.stated_by,
-            "unit": self.unit,
-            "rounds": self.rounds,
-            "seen": self.seen,
-            "aggregations": self.aggregations,
-            "missed": self.missed,
-            "masked": self.masked,
-            "by_samples": self.by_samples,
-            "members": members,
-            "left_out": self.left_out or "",
-            "covered": self.covered,
-            "rarely_counted": rarely,
-            "signed": False,
-        }
-        if self.left_out is None:
-            del record["left_out"]
-        return record
+        shown = {"members": members, "covered": self.covered, "rarely_counted": rarely, "signed": False}
+        return cast("ContributionsJson", self.model_dump() | shown)
 
 
 def contributions_in(home: Home, genesis: Genesis, step: int) -> Contributions | None:

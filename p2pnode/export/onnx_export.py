@@ -8,7 +8,7 @@ import hashlib
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.site.home import Home, load_genesis
@@ -21,7 +21,7 @@ from p2pnode.export.trained_model import export_from_home, load_from_home
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.rounds.certified.certificate import beside, record_beside
 from p2pnode.node.task_code import needs_code
-from p2pnode.outputs.export import ExportJson, ModelJson, OnnxExportJson
+from p2pnode.outputs.export import ModelJson, OnnxExportJson
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.training.parameters import weights
 
@@ -72,7 +72,7 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> OnnxExportJ
     remove_set(out)
     result: OnnxExportJson = {
         "onnx": str(out),
-        **_model_of(exported),
+        **cast("ModelJson", {key: value for key, value in exported.items() if key in ModelJson.__annotations__}),
         "inputs": onnx_file.signature(converted.model.graph.input),
         "outputs": onnx_file.signature(converted.model.graph.output),
         "metadata": {entry.key: entry.value for entry in converted.model.metadata_props},
@@ -84,17 +84,6 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> OnnxExportJ
     if set_of(home) is None:
         del result["set"]
     return result
-
-
-def _model_of(exported: ExportJson) -> ModelJson:
-    model: ModelJson = {"task": exported["task"], "step": exported["step"], "network": exported["network"]}
-    if "best_round" in exported:
-        model["best_round"] = exported["best_round"]
-    if "left_out" in exported:
-        model["left_out"] = exported["left_out"]
-    if "local_statistics" in exported:
-        model["local_statistics"] = True
-    return model
 
 
 def _require_libraries() -> None:

@@ -56,12 +56,15 @@ def write_checked(out: Path, converted: Converted, metadata: Mapping[str, str]) 
     model.ClearField("producer_version")  # that of torch
     onnx.helper.set_model_props(model, {**metadata, **converted.metadata})
     content = model.SerializeToString()
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level = _ONLY_FATAL
     with _running(out, "load the converted model"):
-        session = _session(content)
+        session = onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"])
+    names = [output.name for output in session.get_outputs()]
     for inputs, outputs in converted.examples:
         shapes = ", ".join(dict.fromkeys(str(list(array.shape)) for array in inputs.values()))
         with _running(out, f"run the converted model on inputs of shape {shapes}"):
-            found = _outputs(session, inputs)
+            found = dict(zip(names, session.run(names, dict(inputs)), strict=True))
         for name, expected in outputs.items():
             if not agree(found[name], expected, converted.tolerance):
                 raise ConfigError(
@@ -90,23 +93,6 @@ def _difference(found: NDArray[Any], expected: NDArray[Any]) -> str:
     if found.shape != expected.shape:
         return f"has the shape {list(found.shape)}, and the model's has {list(expected.shape)}"
     return "has other values than the model's"
-
-
-def run(content: bytes, batches: Sequence[Arrays]) -> list[Arrays]:
-    """Returns onnxruntime's outputs by name, for each batch of inputs."""
-    session = _session(content)
-    return [_outputs(session, inputs) for inputs in batches]
-
-
-def _session(content: bytes) -> onnxruntime.InferenceSession:
-    options = onnxruntime.SessionOptions()
-    options.log_severity_level = _ONLY_FATAL
-    return onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"])
-
-
-def _outputs(session: onnxruntime.InferenceSession, inputs: Arrays) -> Arrays:
-    names = [output.name for output in session.get_outputs()]
-    return dict(zip(names, session.run(names, dict(inputs)), strict=True))
 
 
 def agree(found: NDArray[Any], expected: NDArray[Any], tolerance: float) -> bool:

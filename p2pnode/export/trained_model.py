@@ -68,9 +68,6 @@ class TrainedModel:
         step: completed steps; None if unknown.
         network: the network's id in hexadecimal; None if unknown.
         trainer: holds the model, with its running statistics if it has any.
-        data: metadata with the schema and the statistics of its inputs.
-        plain: whether exports have `weights.plain_names`, so that it does not matter which sites compile.
-        start: the initial weights of a home's model.
         label: the metadata that say to which set the model belongs, and which member it leaves out.
     """
 
@@ -79,19 +76,7 @@ class TrainedModel:
     step: int | None
     network: str | None
     trainer: Trainer
-    data: Mapping[str, str] = field(default_factory=dict)
-    plain: bool = False
-    start: Path | None = None
     label: Mapping[str, str] = field(default_factory=dict)
-
-    def export(self, out: Path, *, folder: bool = False, compact: bool = False) -> ExportJson:
-        """Write the weights by name; see `export_from_home`."""
-        metadata = {"task": self.task, "step": self.step, "network": self.network}
-        start = self.start or (Home(self.where).start if self.where.is_dir() else self.where)
-        about = {**metadata, **self.label, **self.data, "seed": self.trainer.seed}
-        with following_umask(out):
-            _write_module(out, self.trainer.module, about, start, plain=self.plain, folder=folder, compact=compact)
-        return _exported(out, self.task, self.step, self.network, self.label)
 
     @user_code_errors()
     def measured(self) -> MeasuredJson:
@@ -154,17 +139,8 @@ def load_from_home(home: Home, source: str | None = None, device: str = "auto") 
         weights.load_weights(trainer.module, weights.read(home.model)[0], home.model)  # with the common statistics
     else:
         trainer.calibrate()
-    return TrainedModel(
-        home.path,
-        genesis.training.task,
-        step,
-        genesis.network.hex(),
-        trainer,
-        export_metadata(home, genesis),
-        genesis.ends_certified,
-        home.start,
-        set_metadata(genesis),
-    )
+    export_metadata(home, genesis)  # refuses a home that lacks the statistics by which the model's inputs are scaled
+    return TrainedModel(home.path, genesis.training.task, step, genesis.network.hex(), trainer, set_metadata(genesis))
 
 
 def of_one_run(home: Home, step: int | None = None) -> Home:
@@ -300,28 +276,44 @@ def _add_certificate(result: ExportJson, home: Home, genesis: Genesis, out: Path
 def _export_weights(
     home: Home, genesis: Genesis, out: Path, source: str | None, *, folder: bool, compact: bool
 ) -> ExportJson:
-    label = set_metadata(genesis)
+    """Copies the home's final model if that has the wanted form, and else builds the model from its code."""
+    label, start, plain = set_metadata(genesis), home.start, genesis.ends_certified
+    if source is None and _copied_final_model(home, genesis, out, folder=folder, compact=compact):
+        return _exported(out, genesis.training.task, step_of(home.model), genesis.network.hex(), label)
     if source is not None and _is_model_alone(source):
         module, step = _load_model_alone(home, genesis, source)
-        about = {**run_metadata(genesis, step), **label, **export_metadata(home, genesis), "seed": genesis.seed}
-        _write_module(out, module, about, home.start, plain=genesis.ends_certified, folder=folder, compact=compact)
-        return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
-    if source is None and _has_current_model(home, genesis):
-        step, (tensors, metadata) = step_of(home.model), weights.read(home.model)
-        if folder:
-            description = pretrained.Description.load(home.description) if home.description.exists() else None
-            _write_folder(out, description, tensors, metadata, home.start)
-            return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
-        if not compact and weights.BASE in metadata and home.base.exists():
-            tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
-        too_much = compact and weights.is_whole(metadata) and is_compact(home.start)
-        if too_much and (proof := _certificate(home, genesis)) is not None:
-            too_much = len(proof.manifest.outlines) > 1  # A model whose frozen base has changed has no compact form.
-        if not too_much and (compact or not code_has_base(home, metadata)):
-            tensors.pop(weights.BASE, None)
-            weights.write_tensors(out, tensors, metadata)
-            return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
-    return load_from_home(home, source).export(out, folder=folder, compact=compact)
+    else:
+        loaded = load_from_home(home, source)
+        module, step = loaded.trainer.module, loaded.step
+    about = {**run_metadata(genesis, step), **label, **export_metadata(home, genesis), "seed": genesis.seed}
+    content = file_content(module, about, start if compact and not folder else None, plain=plain)
+    if folder:
+        description = folder_description(module, start, file_content(module, about, start, plain=plain)[1])
+        _write_folder(out, description, *content, start)
+    else:
+        weights.write_tensors(out, *content)
+    return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
+
+
+def _copied_final_model(home: Home, genesis: Genesis, out: Path, *, folder: bool, compact: bool) -> bool:
+    """Writes the final model that the home has saved. Returns False if there is none, or its code is needed."""
+    if not _has_current_model(home, genesis):
+        return False
+    tensors, metadata = weights.read(home.model)
+    if folder:
+        description = pretrained.Description.load(home.description) if home.description.exists() else None
+        _write_folder(out, description, tensors, metadata, home.start)
+        return True
+    if not compact and weights.BASE in metadata and home.base.exists():
+        tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
+    too_much = compact and weights.is_whole(metadata) and is_compact(home.start)
+    if too_much and (proof := _certificate(home, genesis)) is not None:
+        too_much = len(proof.manifest.outlines) > 1  # A model whose frozen base has changed has no compact form.
+    if too_much or (not compact and code_has_base(home, metadata)):
+        return False
+    tensors.pop(weights.BASE, None)
+    weights.write_tensors(out, tensors, metadata)
+    return True
 
 
 def _has_current_model(home: Home, genesis: Genesis) -> bool:
@@ -378,18 +370,6 @@ def _load_model_alone(home: Home, genesis: Genesis, source: str) -> tuple[nn.Mod
     return module, checkpoint.step
 
 
-def _write_module(
-    out: Path, module: nn.Module, about: Mapping[str, object], start: Path, *, plain: bool, folder: bool, compact: bool
-) -> None:
-    """Writes a module's weights as a file or a folder. `file_content` and `export_from_home` have the arguments."""
-    content = file_content(module, about, start if compact and not folder else None, plain=plain)
-    if folder:
-        description = folder_description(module, start, file_content(module, about, start, plain=plain)[1])
-        _write_folder(out, description, *content, start)
-    else:
-        weights.write_tensors(out, *content)
-
-
 def _exported(
     out: Path, task: str | None, step: int | None, network: str | None, label: Mapping[str, str]
 ) -> ExportJson:
@@ -441,7 +421,7 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
     """Load a model from a safetensors file of named weights.
 
     Args:
-        file: written by `TrainedModel.export` or another program.
+        file: written by `export_from_home` or another program.
         text: the task; None uses the task named in the file.
         data_dir: the task's files, if it needs any.
         device: see `resolve_devices`.

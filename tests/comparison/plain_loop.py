@@ -21,7 +21,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
 import p2pnode
-from p2pnode.export.trained_model import load_from_home
+from p2pnode.export.trained_model import export_from_home
 from p2pnode.node.runtime.task_setup import describe_task
 from p2pnode.training.datasets.partition import Stream, batch, seed_sequence
 from p2pnode.training.datasets.randomness import seeded
@@ -47,7 +47,7 @@ def network(name, folder):
     test = task.test and task.test()
     options = {"test": test, "metric": task.metric, "optimiser": task.optimiser, "shared": True}
     fitted = p2pnode.fit(task.factory(), task.train(), task.loss, home.path, **options)
-    load_from_home(home).export(folder / "model.safetensors")
+    export_from_home(home, folder / "model.safetensors")
     return genesis, fitted.loss, fitted.accuracy, load_file(folder / "model.safetensors")
 
 

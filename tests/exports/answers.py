@@ -92,7 +92,7 @@ def _export(case, kind, home, out):
     """Returns the result of an export, and the module that its user loads, or a function that runs its graph."""
     if kind == "onnx":
         from p2pnode.export.onnx_export import export_onnx
-        from p2pnode.export.onnx_file import run
+        from tests.onnx_runs import run
 
         code = out.with_name(f"task_{case.seed}.py")
         code.write_text(f"from tests.exports.models import Case, task_of\ntask = task_of({case!r})\n")

@@ -182,7 +182,7 @@ def _of_table(out):
 
 
 def _of_graph(out):
-    from p2pnode.export.onnx_file import run
+    from tests.onnx_runs import run
 
     (found,) = run(out.read_bytes(), [dict(zip("uvw", np.array(X.T.tolist()), strict=True))])
     return [values.tolist() for values in found.values()]

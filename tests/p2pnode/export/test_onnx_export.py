@@ -12,10 +12,10 @@ import torch
 from safetensors.torch import load_file
 
 from p2pnode.config.site.home import Home
-from p2pnode.export.onnx_file import run
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.testbed.testnet.provider import free_ports
 from p2pnode.training.tasks.user_task import built_own
+from tests.onnx_runs import run
 from tests.own_code import found_own, written
 from tests.running_nodes import run_homes
 

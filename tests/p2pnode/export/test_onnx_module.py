@@ -8,11 +8,12 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
 
-from p2pnode.export.onnx_file import run, signature, write_checked
+from p2pnode.export.onnx_file import signature, write_checked
 from p2pnode.export.onnx_module import convert_module
 from p2pnode.export.tracing.sizes import Axis
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.datasets.samples import Samples
+from tests.onnx_runs import run
 from tests.raising import raises
 
 pytestmark = pytest.mark.nightly

@@ -7,11 +7,12 @@ import onnx
 import pytest
 
 from p2pnode.config.data_schema import Column, DataSchema
-from p2pnode.export.onnx_file import run, write_checked
+from p2pnode.export.onnx_file import write_checked
 from p2pnode.export.onnx_table import convert_table
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.predictions import predict
+from tests.onnx_runs import run
 from tests.raising import raises
 from tests.random_tables import pick, random_cells, random_model, unrounded_predictions
 

@@ -13,7 +13,7 @@ import p2pnode
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
-from p2pnode.export.trained_model import TrainedModel, load_from_file, load_from_home
+from p2pnode.export.trained_model import TrainedModel, export_from_home, load_from_file, load_from_home
 from p2pnode.node.runtime.process import run_node
 from p2pnode.node.runtime.task_setup import build_trainer
 from p2pnode.training.tasks.task import build
@@ -75,12 +75,15 @@ def test_parameters_of_a_model_do_not_count_its_preconditioner(tmp_path):
 def test_exported_model_scores_the_same_in_plain_torch(home, code, tmp_path):
     product, out = load_from_home(home), tmp_path / "w.safetensors"
     genesis = Genesis.load(home.genesis)
-    assert product.export(out) == {
-        "weights": str(out),
-        "task": "net",
-        "step": 12,
-        "network": genesis.network.hex(),
-    }
+    assert (
+        export_from_home(home, out).items()
+        >= {
+            "weights": str(out),
+            "task": "net",
+            "step": 12,
+            "network": genesis.network.hex(),
+        }.items()
+    )
     task = built_own(code, None)
     module = task.factory()
     module.load_state_dict(load_file(out), strict=True)
@@ -102,13 +105,13 @@ def test_file_without_running_statistics_is_evaluated_with_those_of_the_data(hom
 def test_built_in_task_is_found_by_the_name_in_the_file(tmp_path):
     _, (home,) = found_network(tmp_path, 1, steps=2, shutdown_grace_s=0.1)
     assert run_node(home) == 0
-    load_from_home(home).export(tmp_path / "w")
+    export_from_home(home, tmp_path / "w")
     told = load_from_file(tmp_path / "w", None, None, "cpu").measured()
     assert (told["task"], told["samples"]) == ("digits", 360)
 
 
 def test_weights_file_cannot_run_code(home, tmp_path, code):
-    load_from_home(home).export(tmp_path / "w")
+    export_from_home(home, tmp_path / "w")
     with raises("model.task-not-installed", match=r"w: .*'net'.* --task"):
         load_from_file(tmp_path / "w", None, None, "cpu")
     from p2pnode.training.parameters import weights
