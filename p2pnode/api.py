@@ -6,11 +6,12 @@ The model, data and loss are used unchanged. Training starts from the weights in
 import asyncio
 import logging
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import torch
 import uvloop
@@ -135,14 +136,14 @@ def fit(
             code="fit.event-loop-running",
         )
     optimiser = either_spelling(optimizer, optimiser)
+    options = {"test": test, "metric": metric, "shared": shared, "optimiser": optimiser, "personal": personal}
     in_main = threading.current_thread() is threading.main_thread()  # only the main thread receives signals
     unused = list(notices.of_signals()) if in_main else []
     with ExitStack() as settings:
         settings.callback(_restore_threads, torch.get_num_threads())
         settings.enter_context(decoupled_output(console))
         signals = settings.enter_context(StopSignals()) if in_main else None
-        options = test, metric, shared, optimiser, personal, on_step, console
-        return uvloop.run(_fit(model, data, loss, located(home), *options, signals, unused))
+        return uvloop.run(_fit(model, data, loss, located(home), options, on_step, console, signals, unused))
 
 
 async def fit_async(
@@ -165,9 +166,9 @@ async def fit_async(
     Signals are left to the caller. Cancelling the task stops the node cleanly.
     """
     optimiser = either_spelling(optimizer, optimiser)
-    options = test, metric, shared, optimiser, personal, on_step, console
+    options = {"test": test, "metric": metric, "shared": shared, "optimiser": optimiser, "personal": personal}
     with decoupled_output(console):
-        return await _fit(model, data, loss, located(home), *options, None)
+        return await _fit(model, data, loss, located(home), options, on_step, console, None)
 
 
 async def _fit(
@@ -175,34 +176,20 @@ async def _fit(
     data: object,
     loss: BatchLoss,
     folder: Path,
-    test: object,
-    metric: Metric | None,
-    shared: bool,
-    optimiser: MakeOptimiser | None,
-    personal: Personal,
+    options: Mapping[str, Any],
     on_step: OnStep | None,
     console: Console,
     signals: StopSignals | None,
     unused: Sequence[str] = (),
 ) -> Fitted:
-    """See `fit`. `signals` stop the node; None: handle none. `unused` are notices for the user."""
+    """See `fit`. `options` are for `make_task`. `signals` stop the node, and `unused` are notices for the user."""
     home = Home(folder)
     config = NodeConfig.load(home.config)
     genesis = load_genesis(home, config)
     require_started_by_command(home, genesis)
     with user_code_errors():
         plain = unwrapped(model)
-        task = make_task(
-            genesis.training.task,
-            lambda: plain,
-            data,
-            loss,
-            test=test,
-            metric=metric,
-            shared=shared,
-            optimiser=optimiser,
-            personal=personal,
-        )
+        task = make_task(genesis.training.task, lambda: plain, data, loss, **options)
     modes = {layer: layer.training for layer in nn.Module.modules(model)}
     devices = {parameter.device for parameter in nn.Module.parameters(model)}
     placed = next(filter(is_gpu, devices), None) if len(devices) == 1 else None

@@ -27,6 +27,7 @@ from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.training.datasets.batches import Batch, call, map_tensors, tensors_in
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.methods import invoke, set_mode
+from p2pnode.training.parameters.normalisation import kept_modes
 
 Outputs: TypeAlias = Literal["logits", "probabilities", "numbers"]
 Forward: TypeAlias = Callable[[Any, Batch], Any]
@@ -169,15 +170,13 @@ def _misfit(model: Path, cause: str) -> ConfigError:
 
 @contextmanager
 def _evaluating(module: nn.Module) -> Iterator[None]:
-    modes = [(layer, layer.training) for layer in nn.Module.modules(module)]
-    try:
-        set_mode(module, training=False)
-        with torch.no_grad():
-            yield
-    finally:
-        set_mode(module, training=modes[0][1])  # A layer may do more in `train` than to set its flag.
-        for layer, training in modes:
-            layer.training = training
+    with kept_modes(module) as modes:
+        try:
+            set_mode(module, training=False)
+            with torch.no_grad():
+                yield
+        finally:
+            set_mode(module, training=modes[module])  # A layer may do more in `train` than to set its flag.
 
 
 def _outputs(module: nn.Module, model: Path, metadata: Mapping[str, str], question: Question) -> Numbers:

@@ -1,7 +1,6 @@
 """Runs a script's `evaluate` function without disturbing its training, and passes the scores to the node."""
 
 import math
-import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -29,7 +28,7 @@ from p2pnode.training.datasets.randomness import restored_generators
 from p2pnode.training.devices import started_gpus
 from p2pnode.training.host_copies import on_host
 from p2pnode.training.parameters.methods import set_mode
-from p2pnode.training.parameters.normalisation import set_modes
+from p2pnode.training.parameters.normalisation import kept_modes
 from p2pnode.training.parameters.sharded import pieces
 from p2pnode.training.parameters.tensors import assign, is_dense
 
@@ -133,17 +132,12 @@ def _undisturbed(module: nn.Module) -> Iterator[None]:
     """Restores the layers' training modes, the small buffers and the global random generators when this context
     ends.
     """
-    modes = {layer: layer.training for layer in nn.Module.modules(module)}
     buffers = [(buffer, buffer.detach().clone()) for buffer in nn.Module.buffers(module) if _may_be_state(buffer)]
-    of_numpy, of_python = np.random.get_state(), random.getstate()
     try:
         # An evaluation may draw on another GPU than the model's. Reading a generator does not occupy its GPU.
-        with restored_generators(started_gpus()):
+        with kept_modes(module), restored_generators(started_gpus()):
             yield
     finally:
-        np.random.set_state(of_numpy)
-        random.setstate(of_python)
-        set_modes(modes)
         for buffer, before in buffers:
             # On a GPU, the copy costs less than the wait for a comparison.
             if buffer.shape == before.shape and not (buffer.is_cpu and before.is_cpu and buffer.equal(before)):

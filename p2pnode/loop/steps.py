@@ -92,9 +92,9 @@ class Steps:
         count: Callable[[Sequence[Optimizer]], None],
         other: Callable[[Optimizer], None],
         averaging: Callable[[nn.Module], AbstractContextManager[None]],
-        observer: Observer | None = None,
-        memories: Memories | None = None,
-        healer: Healer | None = None,
+        observer: Observer | None,
+        memories: Memories,
+        healer: Healer,
     ) -> None:
         self._parameters, self._thread = set(nn.Module.parameters(module)), threading.current_thread()
         self._attached, self._before, self._count, self._other = attached, before, count, other
@@ -136,10 +136,8 @@ class Steps:
                 return
         self._before()
         self._note_rates(optimizer)
-        if self._memories is not None:
-            self._memories.before_step(optimizer)
-        if self._healer is not None:
-            self._healer.follow(optimizer)
+        self._memories.before_step(optimizer)
+        self._healer.follow(optimizer)
         if self._observer is not None:
             self._observer.before_step(optimizer)
         # An optimizer that is listed already has raised an exception in its last step, or calls super().step().
@@ -166,8 +164,7 @@ class Steps:
         if not (isinstance(plain, Optimizer) and self._trains(plain)):
             yield
             return
-        if self._healer is not None:
-            self._healer.follow_scaler(scaler)
+        self._healer.follow_scaler(scaler)
         yield
         if ended == self._ended:
             self._before()

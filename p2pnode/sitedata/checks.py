@@ -13,7 +13,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.batches import Batch, call, is_finite, map_tensors, moved, tensors_in
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.parameters.methods import set_mode
-from p2pnode.training.parameters.normalisation import set_modes
+from p2pnode.training.parameters.normalisation import kept_modes
 from p2pnode.training.tasks.task import Task
 
 _READING_S = 1.0
@@ -94,19 +94,13 @@ def first_not_finite(tensor: Tensor, rows: Tensor, columns: Sequence[str]) -> st
 @torch.no_grad()
 def _copes(task: Task, features: Batch, labels: Batch) -> bool:
     module = task.model(seed=0)
-    modes, device = (
-        {layer: layer.training for layer in nn.Module.modules(module)},
-        next(nn.Module.parameters(module)).device,
-    )
+    device = next(nn.Module.parameters(module)).device
     try:
-        with task.defaults_on(device):
-            return is_finite(
-                task.loss(call(set_mode(module, training=False), moved(features, device)), moved(labels, device))
-            )
+        with kept_modes(module), task.defaults_on(device):
+            outputs = call(set_mode(module, training=False), moved(features, device))
+            return is_finite(task.loss(outputs, moved(labels, device)))
     except RuntimeError:  # torch's losses of probabilities reject NaN
         return False
-    finally:
-        set_modes(modes)
 
 
 def require_form(what: str, features: Batch, schema: DataSchema) -> None:

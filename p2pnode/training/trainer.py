@@ -7,6 +7,7 @@ it agrees on gradients (β = 0), steps along the result, and agrees on models.
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,8 +20,8 @@ from p2pnode.config.recipe import Recipe, require_own_steps
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.training import notices
 from p2pnode.training.datasets.batches import Batch, call, moved, rows, samples_in
-from p2pnode.training.datasets.partition import Stream, seed_sequence
-from p2pnode.training.datasets.randomness import Seeder, held_generators, seeded
+from p2pnode.training.datasets.partition import Stream
+from p2pnode.training.datasets.randomness import Seeder, held_generators
 from p2pnode.training.devices import CPU, is_gpu, resolve_devices, stay_on, visiting
 from p2pnode.training.differential_privacy.isolation import withheld_errors
 from p2pnode.training.divergence import DivergenceWatch
@@ -187,7 +188,7 @@ class Trainer:
             require_private(task, self._model, recipe)
             private.adds_noise = task.adds_noise
             self.notices.add(*private.budget.shortfall(len(indices)))
-        noise = Seeder(seed if private is None else private.seed, node, self._device, self._generators)
+        self._noise = noise = Seeder(seed if private is None else private.seed, node, self._device, self._generators)
         self._batches = MiniBatches(task, indices, seed, node, schedule, self._device, noise, grow=recipe.batch_grows)
         self._samples = self._make_sample_gradients()
         self.common_epoch = common_epoch
@@ -689,7 +690,7 @@ class Trainer:
     def evaluating(self) -> Iterator[int]:
         """Seeds the test passes inside, and keeps θ as it is. Yields the number of samples that a batch may have."""
         set_mode(self._model.module, training=False)
-        noise = self._seeded(Stream.EVALUATION)
+        noise = self._noise(Stream.EVALUATION)
         with nullcontext() if self.built_in else noise, self._constant():  # simulations do so in several threads
             yield max(1, min(EVALUATION_BATCH, _LOGITS_PER_POSITION // max(1, self._vocabulary)))
 
@@ -712,7 +713,7 @@ class Trainer:
     def _calibrate_on(self, batches: Iterable[int]) -> bool:
         """Recomputes the running statistics from the batches of these steps, and returns whether they are finite."""
         self._model.train()
-        noise = self._seeded(Stream.LAYERS)
+        noise = self._noise(Stream.LAYERS)
         with noise, self._constant(), recomputed_norm_stats(self._model.norm_layers):
             for t in batches:
                 features, _ = self.minibatch(t)
@@ -859,14 +860,9 @@ class Trainer:
         """Seed the layers' randomness by (seed, node, t) and device, and give them the user's default device."""
         with self._task.defaults_on(self._device), ExitStack() as noises:
             for number, other in enumerate(self._copies, 1):
-                noises.enter_context(self._seeded(Stream.LAYERS, t, number, device=other.vector.device))
-            noises.enter_context(self._seeded(Stream.LAYERS, t))  # last, because each seeds the CPU's generator too
+                noises.enter_context(replace(self._noise, device=other.vector.device)(Stream.LAYERS, t, number))
+            noises.enter_context(self._noise(Stream.LAYERS, t))  # last, because each seeds the CPU's generator too
             yield
-
-    def _seeded(self, stream: Stream, *key: int, device: torch.device | None = None) -> AbstractContextManager[None]:
-        """Seed all randomness by the seed, the node and the key; for private data, by a secret seed."""
-        seed = self.seed if self.private is None else self.private.seed
-        return seeded(seed_sequence(seed, stream, self._node, *key), device or self._device, self._generators)
 
     def _losses(self, features: Batch, labels: Batch) -> Iterator[Tensor]:
         """Losses of the micro-batches, weighted to sum to the mean over the batch."""

@@ -58,26 +58,28 @@ def seeded(seed: np.random.SeedSequence, device: torch.device, held: Sequence[Ge
     """
     number = int(seed.generate_state(1, np.uint64)[0])
     with _GLOBAL, restored_generators([device]):
-        of_numpy: Any = np.random.get_state(legacy=False)
-        if of_numpy["bit_generator"] == "MT19937":  # NumPy restores a list four times as fast as an array.
-            of_numpy["state"]["key"] = of_numpy["state"]["key"].tolist()
-        of_python = random.getstate()
         seed_torch(number, device)
         np.random.seed(seed.generate_state(4))
         random.seed(number)
         for index, generator in enumerate(held):
             _reseed(generator, np.random.SeedSequence(seed.entropy, spawn_key=(*seed.spawn_key, index)))
-        try:
-            yield
-        finally:
-            np.random.set_state(of_numpy)
-            random.setstate(of_python)
+        yield
 
 
-def restored_generators(devices: Iterable[torch.device]) -> AbstractContextManager[None]:
-    """Returns a context that restores, at its end, torch's generators of the CPU and of the GPUs among the devices."""
+@contextmanager
+def restored_generators(devices: Iterable[torch.device]) -> Iterator[None]:
+    """Restores the global generators at the end of the block: NumPy's, Python's, and torch's of the CPU and devices."""
     used = list(filter(is_gpu, set(devices)))
-    return torch.random.fork_rng(devices=used, device_type=used[0].type if used else "cpu")
+    of_numpy: Any = np.random.get_state(legacy=False)
+    if of_numpy["bit_generator"] == "MT19937":  # NumPy restores a list four times as fast as an array.
+        of_numpy["state"]["key"] = of_numpy["state"]["key"].tolist()
+    of_python = random.getstate()
+    try:
+        with torch.random.fork_rng(devices=used, device_type=used[0].type if used else "cpu"):
+            yield
+    finally:
+        np.random.set_state(of_numpy)
+        random.setstate(of_python)
 
 
 @dataclass(frozen=True, slots=True)

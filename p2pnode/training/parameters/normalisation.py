@@ -106,11 +106,19 @@ def kept_in_evaluation(module: nn.Module) -> set[nn.Module]:
     A layer counts if the module's own `train` method leaves it in evaluation mode, or if it is in that mode now while
     the module as a whole is in training mode. So the modes must still be as the user set them.
     """
+    with kept_modes(module) as modes:
+        set_mode(module, training=True)
+        return {layer for layer, training in modes.items() if not layer.training or (modes[module] and not training)}
+
+
+@contextmanager
+def kept_modes(module: nn.Module) -> Iterator[dict[nn.Module, bool]]:
+    """Yields whether each layer is in training mode, and restores these modes at the end of the block."""
     modes = {layer: layer.training for layer in nn.Module.modules(module)}
-    set_mode(module, training=True)
-    kept = {layer for layer, training in modes.items() if not layer.training or (modes[module] and not training)}
-    set_modes(modes)
-    return kept
+    try:
+        yield modes
+    finally:
+        set_modes(modes)
 
 
 def set_modes(modes: dict[nn.Module, bool]) -> None:

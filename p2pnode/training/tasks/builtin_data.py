@@ -51,13 +51,10 @@ def load(task_name: str, data_dir: Path | None) -> tuple[Samples, Samples]:
             may be plain or end in `.gz`, which takes precedence. The task `digits` needs no folder.
 
     Raises:
-        ConfigError: The task is unknown, or the folder or a file is missing or damaged.
+        ConfigError: The folder or a file is missing or damaged.
     """
     if task_name == "digits":
         return _digits()
-    if task_name not in ("cifar10", *_IDX_NORMALISATION):
-        known = ", ".join(["digits", *_IDX_NORMALISATION, "cifar10"])
-        raise ConfigError(f"task: no data for {task_name!r}; choose one of {known}", code="task.unknown")
     remedy = TASKS[task_name].remedy
     if data_dir is None:
         raise ConfigError(

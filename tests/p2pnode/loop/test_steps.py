@@ -1,4 +1,5 @@
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.long
 
 
 def following(loop, optimizer, count):
-    return hooks.on_optimizers(Steps(loop.model, lambda: optimizer, list, count, id, None))
+    return hooks.on_optimizers(Steps(loop.model, lambda: optimizer, list, count, id, None, None, Mock(), Mock()))
 
 
 def test_attach_without_a_block_is_refused_and_can_be_corrected(loop, home):

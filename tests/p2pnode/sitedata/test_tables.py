@@ -45,7 +45,7 @@ def test_manual_states_the_limits_of_the_code():
         "rows up to the header": cells.HEAD_ROWS,
         "bytes up to the end of the header": text_files.HEAD_BYTES,
         "characters of a column's name": LABEL_MAX,
-        "categories of an inferred column": inference.CATEGORIES_MAX,
+        "categories of an inferred column": column_inference.CATEGORIES_MAX,
         "categories of any column": CLASSES_MAX,
         "size of the columns in a schema": SCHEMA_BYTES_MAX,
     }

@@ -12,13 +12,11 @@ from p2pnode.sitedata.schema_file import SCHEMA_BYTES_MAX, bytes_of, require_sma
 from p2pnode.sitedata.tables.reading.cells import INPUTS_MAX, require_few_inputs
 from p2pnode.sitedata.tables.reading.files import read_cells
 from p2pnode.sitedata.tables.reading.values import DecimalMark, Values
-from p2pnode.sitedata.tables.schema.column_inference import CATEGORIES_MAX, ColumnInference
+from p2pnode.sitedata.tables.schema.column_inference import ColumnInference
 from p2pnode.sitedata.tables.schema.listed_columns import whole_names
 from p2pnode.sitedata.tables.schema.outcome_columns import NamedTarget, period_column
 from p2pnode.sitedata.tables.schema.survey import FEW, Survey
 from p2pnode.sitedata.wording import listed
-
-__all__ = ["CATEGORIES_MAX", "Hints", "infer_schema"]
 
 
 @dataclass(frozen=True)

@@ -92,8 +92,6 @@ def test_published_mnist_files_are_read_completely():
 
 
 def test_missing_data_is_rejected_with_a_remedy(folder):
-    with raises("task.unknown", match="'imagenet'.*digits, mnist, fashion-mnist"):
-        load("imagenet", None)
     assert_rejected(None, "data_dir", "mnist", "name their folder by --data-dir")
     assert_rejected(folder / "absent", "data_dir", "absent", "not a folder")
     for name in (f"{TRAIN_IMAGES}.gz", f"{TRAIN_LABELS}.gz", TEST_IMAGES, TEST_LABELS):
