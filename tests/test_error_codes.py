@@ -25,7 +25,7 @@ WITHOUT_REMEDY = """
     home.not-writable home.not-writable home.wrong-certificate invitation.invalid-reply key.damaged key.exists
     key.not-ed25519 key.not-in-genesis key.unreadable node.index-out-of-range option.alpha-out-of-range
     option.table-count rule.needs-own-vector rule.negative-f rule.own-vector-not-found rule.too-few-vectors
-    task.unknown weights.pretrained-file-changed
+    weights.pretrained-file-changed
 """
 """The code of each place that has no advice, or has it within its text. Every other general error has a remedy."""
 

@@ -66,8 +66,8 @@ def init(call, tmp_path):
     return run
 
 
-def checked(home, data, test=None, loss=cross_entropy, version=2, **settings):
-    genesis = Genesis.load(home.genesis).model_copy(update={"version": version})
+def checked(home, data, test=None, loss=cross_entropy, **settings):
+    genesis = Genesis.load(home.genesis)
     config = NodeConfig.load(home.config).model_copy(update=settings)
     return at_site(make_task("net", net, data, loss, test=test), home, genesis, config, 0)
 
@@ -120,7 +120,6 @@ def test_data_that_would_spoil_training_are_refused(init):
             checked(home, data, test)
     for allowed in (
         checked(home, (standard, Y), own_scaling=True),
-        checked(home, (standard, Y), version=1),
         checked(home, (X, spoiled()), loss=lambda outputs, labels: (outputs - labels.nan_to_num()).square().mean()),
     ):
         assert allowed.site.counts.trains_on == 120
