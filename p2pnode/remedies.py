@@ -44,7 +44,7 @@ _ROWS: tuple[tuple[str, ...], ...] = (
         "run.state-fetched",
         f"{_NONE} after a restart. If this recurs, give this site a faster machine or link",
     ),
-    ("run.upgraded", "run.round-waits", "let all sites upgrade p2pnode, and run their nodes again"),
+    ("run.upgraded", "run.round-waits", f"{_NONE} once all sites run this release"),
     ("run.model-may-be-stale", "run.model-is-stale", "take the export of a member that has missed no step"),
     ("run.states-differ", "run.miscalculated", "if this recurs, compare the sites' releases, and test their hardware"),
     (

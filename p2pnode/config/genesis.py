@@ -455,7 +455,12 @@ class Genesis(NetworkFields):
     @property
     def is_upgrade(self) -> bool:
         """Whether this network replaces an outdated one."""
-        return self.previous is not None and self.previous.upgrade
+        return self.replaced_network is not None
+
+    @property
+    def replaced_network(self) -> str | None:
+        """The hexadecimal hash of the outdated network that this one replaces, or None if it is no upgrade."""
+        return self.previous.network if self.previous is not None and self.previous.upgrade else None
 
     def upgraded(self) -> "Genesis":
         """Returns the network that replaces this outdated one. Every member derives the same."""

@@ -172,6 +172,15 @@ class Outbox:
         return self._folder / f"{slot.step:020}-{slot.exchange:03}-{slot.sub_round:05}{_SUFFIX}"
 
 
+def last_vector_in(outbox: Path, network: bytes) -> tuple[int, WireVector] | None:
+    """Returns the step and the content of this network's latest undamaged vector in an outbox. It changes no file."""
+    for path in sorted(outbox.glob(f"*{_SUFFIX}"), reverse=True):
+        vector = _read_verified(path, network.hex(), lambda _path, _why: None, _ANY)[1].get("vector")
+        if vector is not None and (slot := _slot(path.stem)) is not None:
+            return slot.step, vector
+    return None
+
+
 def _slot(name: str) -> Slot | None:
     numbers = _SLOT.fullmatch(name)
     return Slot(*map(int, numbers.groups())) if numbers else None

@@ -116,17 +116,23 @@ class RoundLog(RecordFile):
         path: the folder of the log's files.
         network: the hash of the network whose records the log holds.
         unusable: a function that is called with the file and the reason for each damaged record that `recover` skips.
+        keeps: the hexadecimal hash of another network whose files `recover` leaves alone, or None.
 
     Raises:
         DiskError: if the disk fails in any method.
     """
 
     def __init__(
-        self, path: Path, network: bytes, unusable: Callable[[Path, str], None] = lambda path, why: None
+        self,
+        path: Path,
+        network: bytes,
+        unusable: Callable[[Path, str], None] = lambda path, why: None,
+        keeps: str | None = None,
     ) -> None:
         super().__init__(path)
         self._network = network.hex()
         self._unusable = unusable
+        self._keeps = keeps
         self._unwritten: deque[Record] = deque()
         self._writing = threading.Lock()
         """This lock guards the log's files, their table `_files`, and the limit on their size."""
@@ -162,7 +168,8 @@ class RoundLog(RecordFile):
                 if (name := _NAME.fullmatch(path.name)) is None:
                     continue
                 if name[2] != self._network:
-                    path.unlink()
+                    if name[2] != self._keeps:
+                        path.unlink()
                     continue
                 # A kill or a failed flush may have left records that are readable but not durable.
                 write_again(path)

@@ -10,6 +10,7 @@ from contextlib import suppress
 from random import Random
 from unittest.mock import patch
 
+import numpy as np
 import pytest
 import uvloop
 
@@ -35,6 +36,7 @@ pytestmark = pytest.mark.long
 STEPS = 48
 
 ROUNDS = {"name": "consensus", "local_steps": 1, "patience": 0.2}
+PRIVATE = {"task": "digits", "privacy": 8.0}
 NETWORKS = {
     "consensus": (4, ROUNDS),
     "masked": (5, ROUNDS | {"secure_aggregation": True}),
@@ -143,6 +145,7 @@ def search(folder, seed, seen):
     random, kind, lie = Random(seed), list(NETWORKS)[seed % 3], LIES[seed // 3 % len(LIES)]
     old, (*sites, liar) = outdated_network(folder, kind)
     order, saved, oldest = random.sample(sites, len(sites)), [], folder / "oldest"
+    held = []
     liar_after = random.randrange(len(sites))
 
     async def work():
@@ -155,10 +158,11 @@ def search(folder, seed, seen):
             goes_on = place + (place > liar_after and lie != "stays behind") + (lie == "equivocates") <= 1
             await until(lambda site=site, goal=goal: site.step >= goal or not goes_on, "the old network learns")  # noqa: B023
             await site.stop(crashes=random.random() < 0.4)
-            saved.append(step_of(site.home.checkpoint) or 0)
             if place == 0 and site.home.checkpoint.exists():
                 shutil.copy(site.home.checkpoint, oldest)
             site.start(upgraded=True)
+            saved.append(site.step)
+            held.append((site.step, site.node.worker.exchanged_model.tobytes()))
             goal += random.randrange(26)
             if place == liar_after and lie != "stays behind":
                 await liar.stop()
@@ -171,7 +175,9 @@ def search(folder, seed, seen):
             error = site.life.exception() if site.life.done() else None
             return getattr(error, "code", None) == "run.no-common-model" and not is_certain
 
-        is_certain = kind == "trimmed" or (kind == "consensus" and saved.count(max(saved)) > 1)
+        is_certain = kind == "trimmed" or (
+            kind == "consensus" and any(held.count(one) > 1 and one[0] == max(saved) for one in held)
+        )
         await until(lambda: waits() or any(site.life.done() for site in sites), f"the end, from {saved}", 120)
         has_finished = not waits() and not any(map(refuses, sites))
         if has_finished:
@@ -193,7 +199,7 @@ def search(folder, seed, seen):
         )
         assert all("p2pnode export" in one["reason"] for one in site.logged("round waits"))
         assert not has_finished or (site.result.steps + site.result.skipped, site.result.loss < 1.0) == (STEPS, True)
-    assert all(len({digest for one, digest in held.items() if one < len(sites)}) <= 1 for held in states.values())
+    assert all(len({digest for one, digest in by.items() if one < len(sites)}) <= 1 for by in states.values())
     assert all(len(members) == 1 for members in sums.values()), "no masked sum is repeated with other members"
     if has_finished and kind != "trimmed":
         assert_certified_from(old, sites)
@@ -208,6 +214,56 @@ def test_sites_upgrade_in_any_order_beside_a_liar(tmp_path, seed, seen):
 async def stop_at(sites, step):
     await until(lambda: all(site.step >= step for site in sites), "they learn")
     await asyncio.gather(*(site.stop() for site in sites))
+
+
+async def crash_at(sites, step):
+    """Runs the earlier release, and ends it without a checkpoint. Returns the models that the nodes had then."""
+    for site in sites:
+        site.start(upgraded=False)
+    await until(lambda: all(site.step >= step for site in sites), "they learn")
+    await asyncio.gather(*(site.stop(crashes=True) for site in sites))
+    assert not any(site.home.checkpoint.exists() for site in sites)
+    return [site.node.worker.exchanged_model.copy() for site in sites]
+
+
+@pytest.mark.parametrize("kind", ["consensus", "trimmed"])
+def test_crashed_private_run_keeps_the_steps_since_its_checkpoint(tmp_path, kind, full_rounds):
+    _, sites = outdated_network(tmp_path, kind, 12, checkpoint_every=100, training=PRIVATE)
+
+    first = make(found_network(tmp_path / "twin", 1, training=PRIVATE)[1][0]).worker.exchanged_model
+
+    async def work():
+        before = await crash_at(sites, 6)
+        for site, old in zip(sites, before, strict=True):
+            site.start(upgraded=True)
+            assert site.step >= 5
+            assert np.linalg.norm(site.node.worker.exchanged_model - old) < 0.3 * np.linalg.norm(old - first)
+        await asyncio.gather(*(site.life for site in sites))
+
+    uvloop.run(work())
+    assert all(site.result.failure is None and site.result.privacy["epsilon"] <= 8 for site in sites)
+
+
+def test_crashed_private_run_with_masks_is_left_to_its_own_release(tmp_path, full_rounds):
+    old, sites = outdated_network(tmp_path, "masked", 12, checkpoint_every=100, training=PRIVATE)
+    uvloop.run(crash_at(sites, 3))
+    with raises("run.unsaved-private-rounds", match="the rounds 1 to "):
+        make(sites[0].home)
+    assert Genesis.load(sites[0].home.genesis) == old
+
+
+def test_approved_change_takes_effect_after_the_upgrade(tmp_path):
+    old, sites = outdated_network(tmp_path, "consensus", 6)
+
+    async def work():
+        for site in sites:
+            approve(site.home, ChangeDocument(network=old.network.hex(), steps=9))
+            site.start(upgraded=True)
+        await asyncio.gather(*(site.life for site in sites))
+
+    uvloop.run(work())
+    assert [site.result.steps for site in sites] == [9] * 4
+    assert_certified_from(old, sites)
 
 
 def test_masked_round_waits_for_the_members_of_its_earlier_sum(tmp_path, seen, full_rounds):

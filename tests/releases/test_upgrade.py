@@ -162,6 +162,13 @@ def test_rate_of_the_first_release_keeps_its_meaning(frozen):
     assert opened(Home(frozen / "a")).training.lr == 0.05
 
 
+@pytest.mark.parametrize("release", ["fab99b31"])
+def test_change_that_was_decided_under_a_former_rule_still_leads_to_its_network(frozen):
+    old = Genesis.load(frozen / "genesis.json")
+    following = next_genesis(old, ChangeDocument(network=old.network.hex(), steps=200), 20, decided=True)
+    assert (following.recipe, following.training.steps) == (old.recipe, 200)
+
+
 @pytest.mark.parametrize("release", ["8ecb17f"])
 def test_changes_wait_for_the_upgrade(frozen, call):
     code, _, error = call("members", "propose", frozen / "a", "--steps", "+5")

@@ -115,9 +115,7 @@ def _keep_ended(home: Home, genesis: Genesis) -> None:
 
 def replaced_networks(home: Home, genesis: Genesis) -> list[Genesis]:
     """Returns the outdated networks that upgrades have replaced by this one, the latest first, with its routes."""
-    if genesis.previous is None or not genesis.previous.upgrade:
-        return []
-    if (before := genesis_in(home.ended_genesis(genesis.previous.network))) is None:
+    if (network := genesis.replaced_network) is None or (before := genesis_in(home.ended_genesis(network))) is None:
         return []
     return [before.model_copy(update={"members": genesis.members}), *replaced_networks(home, before)]
 

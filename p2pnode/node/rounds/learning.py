@@ -1,6 +1,6 @@
 """A learner's part in the rounds of `consensus`. Real and simulated nodes both run this code."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,7 +19,7 @@ from p2pnode.node.rounds.scores.best import BEST_MODEL
 from p2pnode.node.rounds.sections.listing import list_sections
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Layout
 from p2pnode.node.rounds.sections.takeover import TakeoverSection
-from p2pnode.node.rounds.sections.update import MODEL, OUTER_MOMENTUM, UpdateSection
+from p2pnode.node.rounds.sections.update import MODEL, OUTER_MOMENTUM, PlainUpdateSection, UpdateSection
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.protocols.rounds.transfers.retention import log_room
@@ -211,6 +211,20 @@ class LearningReplica:
         self.learner.restore({name: torch.from_numpy(array) for name, array in without_judge(tensors).items()})
         if not self.awaits_takeover:
             self._resume()
+
+    def replay(self, rounds: Iterable[Mapping[PeerId, Payload]]) -> None:
+        """Applies today's rule to the rounds that were decided after the checkpoint, before the upgrade.
+
+        Their payloads begin like today's, with the update and any gradient sizes. Masked updates cannot be replayed.
+        """
+        takeover, update = self.takeover, self.update
+        assert takeover is not None
+        for updates in rounds:
+            if (slot := takeover.position).exchange != TRAINING or not isinstance(update, PlainUpdateSection):
+                return
+            agreed = self.agreed(slot, updates)
+            self.model.advance(slot.step, agreed.parts(update), update.sizes_in(agreed))
+            takeover.position = self.plan.after(slot)
 
     def model_digest(self) -> Digest:
         named = [

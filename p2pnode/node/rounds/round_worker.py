@@ -30,6 +30,7 @@ from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.startup.preparation import Prepared
+from p2pnode.node.runtime.startup.unsaved_work import unsaved_updates
 from p2pnode.node.runtime.worker import Worker, WorkerContext
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import OPENING, TRAINING, Plan
@@ -156,6 +157,9 @@ class RoundWorker(Worker):
         if checkpoint is not None:
             self.replica.restore(_for_todays_rule(member, checkpoint))
             self.model_step = self.saved_step = checkpoint.step
+        if (takeover := self.replica.takeover) is not None and self.replica.awaits_takeover:
+            self.replica.replay(unsaved_updates(home, str(genesis.replaced_network), takeover.position.step))
+            self.model_step = takeover.position.step
         self.first_step = max(genesis.first_step, self.model_step)
 
     def _site_options(self, member: AdmittedMember, allocate: Allocate) -> SiteOptions:

@@ -4,6 +4,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+import torch
+
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import VerificationCache
 from p2pnode.config.site.node_config import NodeConfig
@@ -16,6 +18,7 @@ from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.resume import Resumed, driving
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.startup.stores import Stores
+from p2pnode.node.runtime.startup.unsaved_work import unsaved_model
 from p2pnode.node.runtime.worker import Worker, WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
 from p2pnode.node.steps.step_driver import ExchangeDriver, StepDriver
@@ -23,6 +26,8 @@ from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_worker import ComputeWorker
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds import plan
+from p2pnode.storage.checkpoint import load_checkpoint
+from p2pnode.storage.homes.home_files import remove
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.learner import Learner
 from p2pnode.training.parameters.rotation import model_basis
@@ -40,6 +45,12 @@ def resume_steps(
         chain = Chain(recipe.codec, vectors.length, segments, BUFFERS.take)
     proposals = _proposals(context, stores, vectors, chain)
     worker = ComputeWorker(context, learner, proposals, stores.checkpoint(member), examiner)
+    if (unsaved := load_checkpoint(path := unsaved_model(member.home), member.genesis.first_network)) is not None:
+        if unsaved.step > worker.model_step:
+            worker.stepper.adopt(torch.from_numpy(unsaved.tensors["model"]))
+            worker.model_step = unsaved.step
+            worker.save_checkpoint()
+        remove(path)
     resumed = _resumed(member, worker, worker.proposals, stores, partial(StepDriver, worker))
     return replace(resumed, start_wait_s=start_wait(member.genesis, member.config, resumed.first_step, learner))
 

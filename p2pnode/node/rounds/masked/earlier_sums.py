@@ -4,22 +4,16 @@ A sum is opened only after its round is decided. A quorum has then committed to 
 The log of rounds drops the votes of an earlier network when the node starts, so the members are copied before.
 """
 
-from contextlib import suppress
-
 from pydantic import TypeAdapter, ValidationError
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError, WireError
+from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format
-from p2pnode.network.codec import decode_kept
 from p2pnode.node.membership.decisions import ended_networks
-from p2pnode.node.rounds.payloads import VOTES
-from p2pnode.protocols.ballots import Votes
-from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.node.runtime.startup.unsaved_work import logged_votes
 from p2pnode.storage.homes.home_files import write
 from p2pnode.storage.homes.run_files import about
-from p2pnode.storage.round_log import read_records
 from p2pnode.system.json_text import dump_json
 
 SUMS = Format("sums")
@@ -47,13 +41,10 @@ def earlier_sums(home: Home, genesis: Genesis) -> dict[int, list[str]]:
     sums = dict(stored)
     members_of = {one.network.hex(): one.members for one in ended_networks(home)}
     members_of[genesis.previous.network] = genesis.members
-    for network, record in read_records(home.rounds, VOTES):
-        if network == genesis.network.hex() or network not in members_of or record.slot.exchange != TRAINING:
-            continue
-        with suppress(WireError):
-            votes = decode_kept(record.data.tobytes())
-            if isinstance(votes, Votes) and (chosen := votes.decision or votes.lock) is not None:
-                sums[record.slot.step] = [members_of[network][origin].name for origin in chosen.change.origins]
+    for network, step, votes in logged_votes(home):
+        chosen = votes.decision or votes.lock
+        if chosen is not None and network != genesis.network.hex() and network in members_of:
+            sums[step] = [members_of[network][origin].name for origin in chosen.change.origins]
     if sums != stored:
         write(
             home, path, dump_json({"version": SUMS.version, "rounds": {str(step): sums[step] for step in sums}}) + "\n"
