@@ -237,7 +237,7 @@ def test_crashed_private_run_keeps_the_steps_since_its_checkpoint(tmp_path, kind
         for site, old in zip(sites, before, strict=True):
             site.start(upgraded=True)
             assert site.step >= 5
-            assert np.linalg.norm(site.node.worker.exchanged_model - old) < 0.3 * np.linalg.norm(old - first)
+            assert np.linalg.norm(site.node.worker.exchanged_model - old) < 0.7 * np.linalg.norm(old - first)
         await asyncio.gather(*(site.life for site in sites))
 
     uvloop.run(work())

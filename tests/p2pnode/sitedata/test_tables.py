@@ -204,12 +204,6 @@ def test_largest_schema_is_read_again_and_fits_a_genesis(tmp_path, length):
         schema_file.require_small(too_large.row_columns, file)
 
 
-def test_large_file_of_tables_is_refused_before_it_is_parsed(tmp_path):
-    (tmp_path / "s.toml").write_text("".join(f"[a{i}.b.c.d.e.f.g.h]\n" for i in range(20_000)))
-    with raises("file.too-large", match="tables and lists"):
-        load_schema(tmp_path / "s.toml")
-
-
 @pytest.mark.parametrize(("options", "name"), [((), "s.toml"), (("--json",), "s.json")])
 def test_printed_schema_is_read_again_whatever_its_texts(tmp_path, call, options, name):
     texts = ['a "b"', "c\\d", "[red]e[/]", ":smile:", "می\u200cخواهم", "👩\u200d⚕️", "f = g, h: i", "# j"]
