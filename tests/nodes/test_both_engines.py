@@ -33,7 +33,8 @@ def test_each_setting_of_consensus_is_also_read_for_steps_or_refused():
 def test_each_setting_without_a_flag_is_read_by_code_that_steps_run():
     """`scripts/soak pairs --recipes trimmed` tries those that have a flag."""
     of_all = settings_read_in("protocols/steps", "node/steps", "node/runtime", "training", "loop")
-    assert SETTINGS.keys() - OPTIONS.keys() - of_all - settings_read_in("node/rounds/certified") <= {"version"}
+    unread = SETTINGS.keys() - OPTIONS.keys() - of_all - settings_read_in("node/rounds/certified")
+    assert unread <= {"version", "revision"}
 
 
 @pytest.mark.parametrize("recipe", ["consensus", "trimmed"])

@@ -14,6 +14,7 @@ from pathlib import Path
 from p2pnode.config.genesis import Genesis
 from p2pnode.node.rounds.payloads import Records
 from p2pnode.node.rounds.sections.takeover import StateClaim, latest_attested
+from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.gate import Objection
 from p2pnode.protocols.rounds.plan import OPENING, TRAINING
@@ -76,7 +77,8 @@ class UpgradeGate:
         if chosen is not None and chosen.position.step >= self._earliest:
             return None
         stopped = ", ".join(f"{name} after round {claim.position.step}" for name, claim in sorted(claims.items()))
-        cause = f"the run goes on once {self._genesis.f + 1} sites hold the same recent model. They stopped: {stopped}"
+        needed = one_honest_quorum(self._genesis.f)
+        cause = f"the run goes on once {needed} sites hold the same recent model. They stopped: {stopped}"
         if len(claims) < len(self._names):
             return Objection(cause, f"upgrade and start the other sites. Or else {self._otherwise}")
         return Objection(cause, self._otherwise, is_final=chosen is None)
