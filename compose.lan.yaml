@@ -34,7 +34,7 @@ services:
     devices: ["${P2PNODE_GPU:-/dev/null}"] # the list cannot be empty, and every container has this device anyway
     environment:
       P2PNODE_ATTACK: ${P2PNODE_ATTACK:-} # so that it does not pass into the next network
-      # `scripts/lan` sets these three, so that messages name its commands and this machine's paths.
+      # `scripts/lan` sets these three, so that the remedies in messages fit a container.
       P2PNODE_INSTALL_REMEDY: ${P2PNODE_INSTALL_REMEDY:-add its package to files/requirements.txt, and repeat the command with --build after `run`}
       P2PNODE_JOIN_COMMAND: ${P2PNODE_JOIN_COMMAND:-docker compose -f compose.lan.yaml run --rm node join --home /home/node}
       P2PNODE_RUN_COMMAND: ${P2PNODE_RUN_COMMAND:-docker compose -f compose.lan.yaml up --detach}

@@ -116,7 +116,7 @@ class RoundLog(RecordFile):
         path: the folder of the log's files.
         network: the hash of the network whose records the log holds.
         unusable: a function that is called with the file and the reason for each damaged record that `recover` skips.
-        keeps: the hexadecimal hash of another network whose files `recover` leaves alone, or None.
+        keeps: the hexadecimal hash of another network whose files `recover` leaves until the first `forget`.
 
     Raises:
         DiskError: if the disk fails in any method.
@@ -133,6 +133,7 @@ class RoundLog(RecordFile):
         self._network = network.hex()
         self._unusable = unusable
         self._keeps = keeps
+        self._kept: list[Path] = []
         self._unwritten: deque[Record] = deque()
         self._writing = threading.Lock()
         """This lock guards the log's files, their table `_files`, and the limit on their size."""
@@ -168,7 +169,9 @@ class RoundLog(RecordFile):
                 if (name := _NAME.fullmatch(path.name)) is None:
                     continue
                 if name[2] != self._network:
-                    if name[2] != self._keeps:
+                    if name[2] == self._keeps:
+                        self._kept.append(path)
+                    else:
                         path.unlink()
                     continue
                 # A kill or a failed flush may have left records that are readable but not durable.
@@ -259,6 +262,8 @@ class RoundLog(RecordFile):
         """Drops the records of all steps before `step`, and deletes the files that hold only such records."""
         with self._writing, disk_errors(self.path):
             self._forget(step)
+            while self._kept:
+                self._kept.pop().unlink(missing_ok=True)
 
     def limit(self, nbytes: int, needed: int) -> None:
         """Limits the total size of the log's files to `nbytes` bytes, now and at each later `flush`.

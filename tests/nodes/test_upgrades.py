@@ -244,6 +244,23 @@ def test_crashed_private_run_keeps_the_steps_since_its_checkpoint(tmp_path, kind
     assert all(site.result.failure is None and site.result.privacy["epsilon"] <= 8 for site in sites)
 
 
+def test_crashed_and_stopped_sites_of_a_private_run_both_have_a_blank_rule(tmp_path, full_rounds):
+    """Otherwise their states would differ even where their models are equal."""
+    _, sites = outdated_network(tmp_path, "consensus", 12, checkpoint_every=100, training=PRIVATE)
+
+    async def work():
+        for site in sites:
+            site.start(upgraded=False)
+        await until(lambda: all(site.step >= 2 for site in sites), "they learn")
+        await asyncio.gather(*(site.stop(crashes=site is not sites[0]) for site in sites))
+
+    uvloop.run(work())
+    for site in sites:
+        model = make(site.home).worker.replica.model
+        assert not model.accounts.table.any()
+        assert not model.cap.table.any()
+
+
 def test_crashed_private_run_with_masks_is_left_to_its_own_release(tmp_path, full_rounds):
     old, sites = outdated_network(tmp_path, "masked", 12, checkpoint_every=100, training=PRIVATE)
     uvloop.run(crash_at(sites, 3))

@@ -8,6 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Literal
 
+from p2pnode.cli.console import warn_of_suffix
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
@@ -226,6 +227,7 @@ def save_csv(head: Sequence[str], lines: Iterable[Sequence[object]], file: Path)
         raise ConfigError(
             f"--csv {file}: {error.strerror}", remedy="choose another file", code="file.not-writable"
         ) from error
+    warn_of_suffix(file, "CSV", (".csv", ".txt"), "; a spreadsheet opens that")
 
 
 def _has_other_content(file: Path, head: Sequence[str]) -> bool:

@@ -164,7 +164,5 @@ def make_report(
         print_status("[bold]table[/]", f"{csv} has the study's first table")
         if study.reveals_withheld_rows(made["study_table"]["groups"]):
             print_status("[yellow]warning[/]", study.WITHHELD)
-    if csv is not None:
-        warn_of_suffix(csv, "CSV", (".csv", ".txt"), "; a spreadsheet opens that")
     if out is not None:
         warn_of_suffix(out, "HTML", (".html", ".htm"), "; a browser can print that as PDF")

@@ -69,7 +69,8 @@ def _approve_again(home: Home, old: Genesis, new: Genesis) -> None:
     for change in approved(home, lambda _path, _why: None).values():
         keeps_meaning = old.training.lr == new.training.lr or (change.lr is None and change.momentum is None)
         if change.network == old.network.hex() and keeps_meaning:
-            approve(home, change.model_copy(update={"network": new.network.hex()}))
+            steps = change.steps and change.steps + new.training.steps - old.training.steps  # Newton's method gets more
+            approve(home, change.model_copy(update={"network": new.network.hex(), "steps": steps}))
 
 
 def _what_changes(old: Genesis, new: Genesis) -> str:

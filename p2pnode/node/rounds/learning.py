@@ -19,7 +19,7 @@ from p2pnode.node.rounds.scores.best import BEST_MODEL
 from p2pnode.node.rounds.sections.listing import list_sections
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Layout
 from p2pnode.node.rounds.sections.takeover import TakeoverSection
-from p2pnode.node.rounds.sections.update import MODEL, OUTER_MOMENTUM, PlainUpdateSection, UpdateSection
+from p2pnode.node.rounds.sections.update import ACCOUNTS, CAP, MODEL, OUTER_MOMENTUM, PlainUpdateSection, UpdateSection
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.protocols.rounds.transfers.retention import log_room
@@ -216,15 +216,19 @@ class LearningReplica:
         """Applies today's rule to the rounds that were decided after the checkpoint, before the upgrade.
 
         Their payloads begin like today's, with the update and any gradient sizes. Masked updates cannot be replayed.
+        The rule's memory then begins anew, so that the state can equal that of a member that has not crashed.
         """
         takeover, update = self.takeover, self.update
         assert takeover is not None
+        blank = {name: array.copy() for name, array in self._common().items() if name in (ACCOUNTS, CAP)}
         for updates in rounds:
             if (slot := takeover.position).exchange != TRAINING or not isinstance(update, PlainUpdateSection):
-                return
+                break
             agreed = self.agreed(slot, updates)
             self.model.advance(slot.step, agreed.parts(update), update.sizes_in(agreed))
             takeover.position = self.plan.after(slot)
+        for name, array in blank.items():
+            self._common()[name][:] = array
 
     def model_digest(self) -> Digest:
         named = [

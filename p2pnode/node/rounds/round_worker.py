@@ -157,7 +157,8 @@ class RoundWorker(Worker):
         if checkpoint is not None:
             self.replica.restore(_for_todays_rule(member, checkpoint))
             self.model_step = self.saved_step = checkpoint.step
-        if (takeover := self.replica.takeover) is not None and self.replica.awaits_takeover:
+        # Without privacy the members train those rounds again, from a checkpoint that more of them have in common.
+        if (takeover := self.replica.takeover) and self.replica.awaits_takeover and genesis.training.privacy:
             self.replica.replay(unsaved_updates(home, str(genesis.replaced_network), takeover.position.step))
             self.model_step = takeover.position.step
         self.first_step = max(genesis.first_step, self.model_step)

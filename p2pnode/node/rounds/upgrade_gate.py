@@ -50,7 +50,7 @@ class UpgradeGate:
         self._names = [member.name for member in genesis.members]
         self._claims: dict[Digest, StateClaim] = {}
         self._earliest = step if summed is not None else step - REPEATED_ROUNDS_MAX
-        self._otherwise = f"one site {new_run_from(home)}"
+        self._otherwise = f"one site, preferably one that has not crashed, {new_run_from(home)}"
 
     def admits(self, slot: Slot, origin: PeerId) -> bool:
         summed = self._summed.get(slot.step) if slot.exchange == TRAINING else None

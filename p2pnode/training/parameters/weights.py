@@ -552,7 +552,8 @@ def _reading(path: Path) -> Iterator[None]:
     except (SafetensorError, ValueError) as error:
         raise ConfigError(
             f"{path}: not a safetensors file ({error})",
-            remedy="name such a file, or copy it again. safetensors.torch.save_model(model, path) writes one",
+            remedy="name such a file, or copy it again. safetensors.torch.save_model(model, path) writes one. For an "
+            "ONNX file, name the export from which it was made",
             code="weights.not-safetensors",
         ) from error
 

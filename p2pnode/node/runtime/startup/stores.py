@@ -60,7 +60,7 @@ def open_stores(member: AdmittedMember) -> Stores:
         from p2pnode.node.rounds.masked.earlier_sums import earlier_sums  # Other networks never load the masks.
 
         sums = earlier_sums(home, member.genesis)
-    replaced = member.genesis.replaced_network
+    replaced = member.genesis.replaced_network if member.genesis.training.privacy else None
     round_log = RoundLog(
         home.rounds, network, unusable, replaced if replaced and unsaved_rounds(home, replaced) else None
     )
