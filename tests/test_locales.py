@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[1]
 TABLE = "größe,kind\n" + "".join(f"{row % 7 + row / 10},{('Adélie', '帝企鹅')[row % 2]}\n" for row in range(60))
 ASCII = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
 
-OPEN_NO_TEXT = ("os.open", "_OPENER.open", "archive.open", "self.archive.open")
+OPEN_NO_TEXT = ("os.open", "_OPENER.open", "archive.open", "self._archive.open", "reader.archive.open", "super().open")
 
 
 def follows_the_locale(call):

@@ -68,9 +68,9 @@ def stated(table: BaseModel, dumped: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in dumped.items() if key in _ALWAYS_WRITTEN or not _is_default(table, key)}
 
 
-def as_written(genesis: BaseModel, dumped: dict[str, Any], *, first_release: bool) -> dict[str, Any]:
+def as_written(genesis: Any, dumped: dict[str, Any], *, first_release: bool) -> dict[str, Any]:  # noqa: ANN401
     """Returns the dump of a genesis with the keys of the release that made it."""
-    if dumped["version"] > 1:
+    if genesis.version > 1:
         return dumped
     keys = {**_VERSION_1, "training": FIRST_TRAINING} if first_release else _VERSION_1
     return _without_defaults(genesis, dumped, keys)

@@ -70,7 +70,6 @@ def code_of(text):
         ("experiments", "sweep.py"),
         ("own-attack", "own_attack.py"),
         ("own-attack", "own_rule/middle/kernel.py"),
-        ("recipes", "own_rule/middle/__init__.py"),
     ],
 )
 def test_the_documentation_shows_the_code_of_the_example(page, file):

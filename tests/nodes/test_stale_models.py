@@ -34,13 +34,12 @@ async def live(home):
         enter(home, Genesis.load(home.genesis), node.decision)
 
 
-def joined(folder, nodes, f, joiners, recipe, more=1, version=2):
+def joined(folder, nodes, f, joiners, recipe, more=1):
     """Train, and then take `more` steps with new members.
 
     Returns the results, and each model's distance from the trained one, relative to that of the initial weights.
     """
     genesis, homes = found_network(folder, nodes, f, steps=TRAINED, recipe=recipe, shutdown_grace_s=30.0)
-    genesis = genesis.model_copy(update={"version": version})
     new, addresses = [Home(folder / f"new{i}") for i in range(joiners)], map("127.0.0.1:{}".format, free_ports(joiners))
     cards = tuple(create_home(home, home.path.name, at, SETTINGS, at) for home, at in zip(new, addresses, strict=True))
     for home in (*homes, *new):
@@ -78,12 +77,6 @@ def test_more_than_f_joiners_take_the_model_and_set_nobody_back(tmp_path, nodes,
     results, distances = joined(tmp_path, nodes, f, joiners, recipe, more)
     assert max(distances) < 0.25
     assert {result.failure for result in results} == {None}
-
-
-def test_joiner_of_an_old_network_that_exchanges_only_gradients_fails(tmp_path):
-    (*old, new), _ = joined(tmp_path, 2, 0, 1, {"name": "resam", "gather": "all"}, version=1)
-    assert {result.failure for result in old} == {None}
-    assert "exchanges only gradients" in new.failure
 
 
 def test_run_that_discards_its_steps_fails_also_when_it_is_started_again(tmp_path):

@@ -60,7 +60,7 @@ class Description(BaseModel, frozen=True):
         return _PEFT * self.is_adapter + own.removeprefix(prefix).removeprefix(_PEFT * self.is_adapter)
 
     def save(self, path: Path) -> None:
-        _write_json(path, self.model_dump(exclude=None if self.misfits else {"misfits"}))
+        _write_json(path, self.model_dump())
 
     @classmethod
     def load(cls, path: Path) -> "Description":

@@ -42,5 +42,5 @@ def test_weights_end_with_the_tolerated_noise(noise, stated, gradients):
 
 
 def test_little_noise_makes_neither_an_endless_run_nor_unstable_steps():
-    assert formulas.pace(1e-9, MODEL) == formulas.Pace(200, 2.0)
+    assert formulas.pace(1e-9, MODEL) == formulas.PrivateSteps(200, 2.0)
     assert formulas.of_task(10**6, step_size=1e-4, gradients=100, batch=8).stride < 0.01

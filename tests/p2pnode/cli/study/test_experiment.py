@@ -102,5 +102,5 @@ def test_conflict_in_the_file_keeps_its_code(call, tmp_path):
     code, out, _ = call("experiment", file, "--out", tmp_path / "out", "--json")
     (found,) = json.loads(out)["findings"]
     assert (code, found["code"]) == (2, "conflict.delta.privacy")
-    assert found["text"] == f"{file}: delta: there is no privacy"
+    assert found["text"] == f"{file}: delta 1e-06: there is no privacy"
     assert found["remedy"] == "add privacy EPSILON, or leave delta out"

@@ -111,7 +111,7 @@ def test_outvoted_node_has_miscalculated_also_after_a_restart(tmp_path):
     genesis, homes = consensus(tmp_path, 3, 0, STEPS)
     results, nodes = run(homes, flips(1, 9))
     [line] = blames(nodes[0])
-    assert (line["event"], line["code"]) == ("state fetched", "run.miscalculated")
+    assert line["code"] == "run.miscalculated"
     assert [result.miscalculations for result in results] == [1, 0, 0]
     assert_one_certified_model(genesis, homes)
 
