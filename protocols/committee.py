@@ -36,6 +36,16 @@ def honest_majority_quorum(f: int) -> int:
     return 2 * f + 1
 
 
+def beyond_accident_quorum(f: int) -> int:
+    """Returns f+2, the fewest members that surely include an honest one without an accident, if at most one has any."""
+    return f + 2
+
+
+def accident_proof_quorum(f: int) -> int:
+    """Returns 2f+2, the fewest members among which the honest ones alone make a `beyond_accident_quorum`."""
+    return 2 * f + 2
+
+
 def all_but_faulty(count: int, f: int) -> int:
     """Returns count−f: so many of `count` members are surely honest, and nobody can wait for more of them to answer."""
     return count - f

@@ -110,7 +110,7 @@ def _opened_words(sites: Sites, seed: int) -> NDArray[np.int32]:
         total = xs.sum(0, np.int32)
         result = Sum(scheme, len(present), total[:VOTES].tolist(), total[scheme.update])
         common += torch.from_numpy(result.mean(bound))
-        bound = result.next_bound
+        bound = result.next_bound(result.usual_length(bound))
         seen = np.array(sites.factors)[present] @ xs[:, scheme.update]
         opened.append(seen[: words * WIDTH].reshape(words, WIDTH)[OWN_WORDS : SITES * OWN_WORDS])
     return np.stack(opened)

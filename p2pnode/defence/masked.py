@@ -1,7 +1,8 @@
 """The default of `consensus` under masks, where a member knows only the sum of the updates, and a vote on their length.
 
-Each sender has proven that its update is within the round's bound. The median of the vote is the next bound, and the
-usual length of the outer step. `docs/specification/secure-aggregation.md` has the formulas.
+Each sender has proven that its update is within the round's bound. The median of the vote, as far as f+2 votes reach
+it, is the next bound and the usual length of the outer step. `docs/specification/secure-aggregation.md` has the
+formulas.
 """
 
 from functools import partial

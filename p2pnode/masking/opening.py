@@ -63,8 +63,8 @@ class Sum:
     Args:
         scheme: the parameters of secure aggregation.
         count: the number of updates in the sum.
-        histogram: the sum of the updates' votes on their length. Shared noise has no votes, so `median` and
-            `next_bound` do not apply to it.
+        histogram: the sum of the updates' votes on their length. Shared noise has no votes, so `median`,
+            `usual_length` and `next_bound` do not apply to it.
         integers: the sum of the rounded updates, of shape (d,). With shared noise, it includes the members' noise.
     """
 
@@ -75,23 +75,26 @@ class Sum:
 
     @property
     def median(self) -> float:
-        """The median Euclidean norm μ of this round's updates before clipping, as their senders' votes give it."""
+        """The median Euclidean norm of this round's updates before clipping, as their senders' votes give it."""
         return votes.median(self.histogram, self.count, self.scheme.f)
 
-    @property
-    def next_bound(self) -> float:
-        """The bound β to which the members clip the norm of their updates in the next round.
+    def usual_length(self, bound: float) -> float:
+        """Returns μ, the median norm as far as f+2 votes support it. `bound` is this round's β."""
+        return votes.usual_length(self.histogram, self.count, self.scheme.f, bound)
 
-        It is the median norm of this round's updates. If f = 0, it is twice the largest norm instead, so that it seldom
+    def next_bound(self, usual_length: float) -> float:
+        """Returns the bound β to which the members clip the norm of their updates in the next round.
+
+        It is the usual norm of this round's updates. If f = 0, it is twice the largest norm instead, so that it seldom
         clips.
         """
-        return self.median if self.scheme.f else 2 * votes.ranked(self.histogram, 1)
+        return usual_length if self.scheme.f else 2 * votes.ranked(self.histogram, 1)
 
     def mean(self, bound: float) -> Vector:
         """Returns the round's aggregate: the mean of the clipped updates, scaled back from integers to float32, of
         shape (d,).
 
-        `bound` is the norm β to which the senders clipped their updates. If the round's median norm is larger, it sets
+        `bound` is the norm β to which the senders clipped their updates. If the round's usual norm is larger, it sets
         the scale instead, so that a rising learning rate takes effect in the same round. The sum is divided by at least
         2f+1.
         """
@@ -104,7 +107,7 @@ class Sum:
     def _unit(self, bound: float) -> float:
         # A sum may have as few as f+1 updates. With this divisor, f Byzantine updates still weigh less than half.
         divisor = max(self.count, honest_majority_quorum(self.scheme.f))
-        return max(bound, self.median) / (self.scheme.radius * divisor)
+        return max(bound, self.usual_length(bound)) / (self.scheme.radius * divisor)
 
     def times(self, factor: float) -> Vector:
         """Returns the integer sum multiplied by `factor`, as a float32 vector with the same bits on every machine."""

@@ -9,9 +9,12 @@ from collections.abc import Sequence
 from itertools import accumulate
 
 from p2pnode.masking.scheme import VOTES
-from p2pnode.protocols.committee import one_honest_quorum
+from p2pnode.protocols.committee import accident_proof_quorum, beyond_accident_quorum, one_honest_quorum
 
 _STEPS_PER_OCTAVE, _LOWEST_EXPONENT = 16, -40
+
+RISE = 1.125
+"""In a sum of fewer than 2f+2 updates, f+1 votes can raise the bound by this factor in a round."""
 
 
 def step_of(length: float) -> int:
@@ -45,6 +48,19 @@ def median(histogram: Sequence[int], voters: int, f: int) -> float:
     total = sum(histogram)
     negative = (voters - total) // 2
     return ranked(histogram, max((total + 1) // 2, one_honest_quorum(f) - negative))
+
+
+def usual_length(histogram: Sequence[int], voters: int, f: int, bound: float) -> float:
+    """Returns the median, but no more than f+2 votes reach. So f false votes and one honest accident cannot raise it.
+
+    Among fewer than 2f+2 voters, the false votes could then hold it at zero. There it may also grow slowly from the
+    present `bound`, and it is the plain median while that bound is zero.
+    """
+    negative = (voters - sum(histogram)) // 2
+    limit = ranked(histogram, beyond_accident_quorum(f) - negative)
+    if voters < accident_proof_quorum(f):
+        limit = max(limit, RISE * bound or math.inf)
+    return min(median(histogram, voters, f), limit)
 
 
 def ranked(histogram: Sequence[int], rank: int) -> float:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, SIZES, Codes, median_codes
 from p2pnode.arrays.vectors import Vector
-from p2pnode.protocols.committee import honest_majority_quorum
+from p2pnode.protocols.committee import accident_proof_quorum, honest_majority_quorum
 from p2pnode.updates.kernels import ieee_arithmetic
 
 PLAIN_SHARE = 0.5
@@ -38,7 +38,13 @@ class TensorNorm:
         self.codes = np.full(len(tensors), CODE_OF_ONE, np.uint8)
 
     def agree(self, statements: Sequence[Codes], f: int) -> None:
-        """Takes the median of these statements. If half of them may be false, the sizes stay as they are."""
+        """Takes the median of these statements. If half of them may be false, the sizes stay as they are.
+
+        Of 2f+2 statements it takes the lower median. With the upper one, f liars and one accident could raise some
+        sizes, and so the bound for all other tensors.
+        """
+        if len(statements) == accident_proof_quorum(f):
+            statements = [*statements, np.ones_like(self.codes)]  # 1 is the code of the lowest size.
         if len(statements) >= honest_majority_quorum(f):
             self.codes[:] = median_codes(statements)
 

@@ -65,7 +65,7 @@ def test_mean_is_that_of_the_clipped_updates():
     result = opened(scheme, round_of(scheme, updates, bound))
     lengths = [np.linalg.norm(vector.astype(float)) for vector in updates]
     clipped = np.mean([vector * min(1, bound / length) for vector, length in zip(updates, lengths, strict=True)], 0)
-    assert result.next_bound == result.median == pytest.approx(np.median(lengths), rel=0.022)
+    assert result.next_bound(result.usual_length(bound)) == pytest.approx(np.median(lengths), rel=0.022)
     assert np.linalg.norm(result.mean(bound) - clipped) < 0.01 * np.linalg.norm(clipped)
 
 
@@ -85,7 +85,8 @@ def test_zero_update_does_not_count_as_one_that_hides_others():
 def test_without_byzantine_members_the_bound_clips_nobody():
     scheme = Scheme(3, 0, 1, 400)
     updates = [scale * update(scheme, 5 * j) for j, scale in enumerate((1, 1, 9))]
-    bound = opened(scheme, round_of(scheme, updates, 0.0)).next_bound
+    first = opened(scheme, round_of(scheme, updates, 0.0))
+    bound = first.next_bound(first.usual_length(0.0))
     mean, plain = opened(scheme, round_of(scheme, updates, bound)).mean(bound), np.mean(updates, 0)
     assert np.linalg.norm(mean - plain) < 0.01 * np.linalg.norm(plain)
 
@@ -118,5 +119,5 @@ def test_f_members_decide_neither_the_bound_nor_half_of_the_mean_of_a_small_sum(
     for count in range(scheme.least_summed, scheme.n + 1):
         histogram = np.bincount([step_of(1)] * (count - f) + [VOTES - 1] * f).tolist()
         result = Sum(scheme, count, histogram, np.int32([f * scheme.radius]))
-        assert result.next_bound == 1
+        assert result.usual_length(0.0) == result.usual_length(1.0) == 1
         assert 0 < result.mean(1.0)[0] < 0.5

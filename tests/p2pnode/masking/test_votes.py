@@ -1,9 +1,11 @@
+from random import Random
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pnode.masking.scheme import VOTES
-from p2pnode.masking.votes import length_of, median, step_of
+from p2pnode.masking.votes import RISE, length_of, median, step_of, usual_length
 
 STEPS = st.integers(0, 6) | st.integers(0, VOTES - 1)
 
@@ -34,3 +36,20 @@ def test_false_votes_keep_the_median_among_the_honest_ones(honest, false):
         found = median(histogram([*((step, 1) for step in honest), *false]), len(honest) + len(false), f)
         assert found <= length_of(max(honest))
         assert len(honest) <= f or found >= length_of(min(honest))
+
+
+@pytest.mark.parametrize("f", range(1, 5))
+def test_false_votes_and_one_accident_neither_raise_nor_hold_down_the_usual_length(f):
+    random = Random(f)
+    for _ in range(400):
+        honest = sorted(random.randrange(1, VOTES) for _ in range(random.randint(f + 1, 2 * f + 4)))
+        steps = 0, *honest, VOTES - 1
+        false = [(random.choice(steps), random.choice((1, 1, -1))) for _ in range(random.randint(0, f))]
+        voters, bound = len(honest) + len(false), length_of(random.choice(steps[1:]))
+        votes = histogram([*((step, 1) for step in honest), *false])
+        found, shortest, second = usual_length(votes, voters, f, bound), length_of(honest[0]), length_of(honest[-2])
+        if voters >= 2 * f + 2:
+            assert shortest <= found == usual_length(votes, voters, f, 0.0) <= second
+        else:
+            assert min(shortest, RISE * bound) <= found <= max(second, RISE * bound)
+            assert shortest <= usual_length(votes, voters, f, 0.0)

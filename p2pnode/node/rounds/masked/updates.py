@@ -84,19 +84,20 @@ class MaskedUpdates:
         """Take the outer step along the opened sum, if there is one. Returns the members that counted."""
         if (opened := self.opened) is None:
             return {}
-        self.kept = self._kept_in(step, opened.total.median)
-        mean = bounded_mean(opened.total, float(self.bound[0]), self.norm, model.vector)
-        usual_length = model.capped(step, mean, opened.total.median)
+        voted = opened.total.usual_length(bound := float(self.bound[0]))
+        self.kept = self._kept_in(step, voted)
+        mean = bounded_mean(opened.total, bound, self.norm, model.vector)
+        usual_length = model.capped(step, mean, voted)
         model.move(step, Chunks(mean), usual_length)
-        self.bound[0] = opened.total.next_bound
+        self.bound[0] = opened.total.next_bound(voted)
         return dict.fromkeys(opened.members, UNKNOWN)
 
-    def _kept_in(self, step: int, median: float) -> float | None:
+    def _kept_in(self, step: int, voted: float) -> float | None:
         """Returns the factor by which `rounded` and `Sum.mean` together scale this member's update."""
         if self._weighted_length is None or self._weighted_length[0] != step or not self._weighted_length[1]:
             return None
         bound = float(self.bound[0])
-        return max(bound, median) / max(bound, self._weighted_length[1])
+        return max(bound, voted) / max(bound, self._weighted_length[1])
 
 
 class NoisyUpdates(MaskedUpdates):

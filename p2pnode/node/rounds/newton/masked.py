@@ -80,7 +80,7 @@ class MaskedNewtonSection(NewtonSection):
         if agreed.idle or (opened := self._masked.opened) is None:
             return
         self.contributions = dict.fromkeys(opened.members, UNKNOWN)
-        bound, suitable = float(self._masked.bound[0]), opened.total.next_bound
+        bound, suitable = float(self._masked.bound[0]), opened.total.next_bound(opened.total.median)
         self._bounds[int(self._fit.awaits_information)] = suitable
         # With f = 0 no vector may be clipped. With f ≥ 1 the bound is a liar's room, so it must stay near the median.
         suits = 0.52 * suitable <= bound <= (2 if self._scheme.f else 8) * suitable

@@ -49,6 +49,16 @@ def test_site_without_moments_an_update_or_a_new_reading_states_nothing():
     assert not SIZES.statement(UNIT).any()
 
 
+@pytest.mark.parametrize("f", [1, 2, 3])
+def test_liars_and_one_accident_raise_no_size(f):
+    random, norm = np.random.default_rng(f), TensorNorm(SIZES.tensors)
+    for sound in range(f + 1, 2 * f + 4):
+        honest = random.integers(2, 250, (sound, len(SHAPES)), np.uint8)
+        norm.agree([*honest, *np.full((f + 1, len(SHAPES)), 255, np.uint8)], f)
+        assert (honest.min(0) <= norm.codes).all()
+        assert (norm.codes <= honest.max(0)).all()
+
+
 def test_too_few_statements_change_no_size():
     norm = TensorNorm(SIZES.tensors)
     norm.agree([np.uint8([1, 1, 255])] * 4, f=2)

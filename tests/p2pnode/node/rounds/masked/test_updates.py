@@ -9,6 +9,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.masking.opening import Sum, summed
 from p2pnode.masking.scheme import NoisyScheme, Scheme
+from p2pnode.masking.votes import RISE
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.masked.updates import MaskedUpdates, Opened, masked_updates
@@ -54,6 +55,22 @@ def test_attacker_moves_the_model_no_further_than_an_honest_member():
     sites, sideways = Sites(5, 1), UNIT * np.resize([1, -1], D)
     for _ in range(3):
         assert sites.move([UNIT] * 4 + [1e30 * sideways]) @ sideways == pytest.approx(1 / 5, rel=0.04)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("n", "f"), [(5, 1), (6, 1), (7, 2), (8, 2)])
+@pytest.mark.parametrize("seed", range(6))
+def test_accident_beside_attackers_moves_the_model_no_further_than_an_honest_update(n, f, seed):
+    """The first member has the accident, the last f attack, and up to f others miss each round."""
+    random, sites, room = np.random.default_rng([n, seed]), Sites(n, f), 1.03
+    for step in range(6):
+        lengths = random.uniform(0.5, 1, n)
+        lengths[0] *= 10 ** random.uniform(1, 12) if step >= seed % 3 else 1
+        lengths[-f:] = random.choice([1e-9, lengths[0], 1e20], f, p=[0.1, 0.3, 0.6])
+        missing = random.integers(0, (f if step else min(f, n - 2 * f - 2)) + 1)
+        room *= RISE if n - missing < 2 * f + 2 else 1
+        claims = [Claim(0) if 0 < member <= missing else Claim() for member in range(n)]
+        assert 0 < sites.move([length * UNIT for length in lengths], claims) @ UNIT <= room
 
 
 def test_weights_by_samples_give_the_weighted_mean():
