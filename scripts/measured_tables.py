@@ -144,8 +144,8 @@ def _resnet() -> str:
 def _lenet() -> str:
     rows = list(cifar.rows(Results(cifar.STORED, read_only=True)))
     cells = {(row.model, row.attack): _with_loss(row.accuracy, row.loss) for row in rows}
-    attacks = [row.attack for row in rows if row.model == cifar.SLOWER]
-    rates = {"at the task's rate": cifar.SMALL, f"at the rate {cifar.LOWER_RATE}": cifar.SLOWER}
+    attacks = [row.attack for row in rows if row.model == cifar.SMALL]
+    rates = {f"at the rate {cifar.HIGH_RATE}": cifar.FASTER, "at the task's rate": cifar.SMALL}
     head = "accuracy (loss)", *("the attacker is absent" if one == ABSENT else f"`{one}`" for one in attacks)
     return _markdown(head, ([rate, *(cells[model, one] for one in attacks)] for rate, model in rates.items()))
 

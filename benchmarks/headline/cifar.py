@@ -33,10 +33,10 @@ SCORE_EVERY = 25
 SMALL, LARGE = "LeNet", "ResNet-32"
 """The small model is that of the task `cifar10`. Its sites run in one process, on the search's seed."""
 
-LOWER_RATE, REPEATED = 0.01, 3
-"""The small model meets so many of its worst attacks again, at a third of the task's learning rate."""
+HIGH_RATE, REPEATED = 0.03, 3
+"""The small model meets all attacks at the large one's learning rate, and so many of the worst at the task's own."""
 
-SLOWER = f"{SMALL} at {LOWER_RATE}"
+FASTER = f"{SMALL} at {HIGH_RATE}"
 
 COOLDOWN = 0.5
 """The large model trains again with a learning rate that falls to zero in this last share of the run."""
@@ -77,8 +77,8 @@ def cifar(
     if data_dir is not None:
         torch.set_num_threads(1)
         with unpacked(data_dir) as folder:
-            _train_small(known, _small(folder), STEADY)
-            _train_small(known, _small(folder, LOWER_RATE), _worst_attacks(known))
+            _train_small(known, _small(folder, HIGH_RATE), STEADY)
+            _train_small(known, _small(folder), _worst_attacks(known))
             for run in tracked(runs(known)):
                 if known.get(run) is None:
                     known.add(run, on_real_nodes(run, folder))
@@ -97,7 +97,8 @@ def _train_small(known: Results, small: Setting, attacks: Sequence[str]) -> None
 
 def _worst_attacks(known: Results) -> list[str]:
     """Returns the steady attacks that have harmed the small model most, the worst one first."""
-    return sorted(STEADY, key=lambda one: known.require(_small().run(RECIPE, one, SEARCH_SEED)).score)[:REPEATED]
+    small = _small(lr=HIGH_RATE)
+    return sorted(STEADY, key=lambda one: known.require(small.run(RECIPE, one, SEARCH_SEED)).score)[:REPEATED]
 
 
 def runs(known: Results) -> list[Run]:
@@ -118,9 +119,9 @@ def rows(known: Results) -> Iterator[Row]:
         return Row(model, str(run.rule), run.column, 100 * one.score, one.loss, reached, minutes)
 
     for attack in (ABSENT, *STEADY):
-        yield row(SMALL, _small().run(RECIPE, attack, SEARCH_SEED))
+        yield row(FASTER, _small(lr=HIGH_RATE).run(RECIPE, attack, SEARCH_SEED))
     for attack in (ABSENT, *_worst_attacks(known)):
-        yield row(SLOWER, _small(lr=LOWER_RATE).run(RECIPE, attack, SEARCH_SEED))
+        yield row(SMALL, _small().run(RECIPE, attack, SEARCH_SEED))
     for run in runs(known):
         yield row(run.workload, run)
 

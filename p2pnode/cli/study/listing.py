@@ -206,7 +206,8 @@ def _task_cells(entry: Entry) -> list[Text]:
     decay = f" / (1 + ⌊t/{entry['lr_decay_every']}⌋)" if entry["lr_decay_every"] else ""
     about = Text(f"{entry['summary']}\n")
     about.append(f"{entry['steps']} steps, batch {entry['local_batch']}, momentum {entry['momentum']}, ", style="dim")
-    about.append(f"lr {entry['lr']}{decay}\n", style="dim")
+    in_rounds = f", in consensus {entry['consensus_lr']}" if entry.get("consensus_lr") else ""
+    about.append(f"lr {entry['lr']}{decay}{in_rounds}\n", style="dim")
     files = "--data-dir" if entry["needs_data_dir"] else "none"
     return [about, Text("–" if entry["parameters"] is None else f"{entry['parameters']:,}"), Text(files)]
 

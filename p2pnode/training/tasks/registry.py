@@ -37,6 +37,7 @@ class TaskDefaults:
         lr_decay_every: The number of steps between two decays of the learning rate. Step t has the rate lr / (1 + ⌊t /
             lr_decay_every⌋). The value 0 keeps the rate constant.
         parameters: The number d of the model's parameters, for listings, or None if it is unknown.
+        consensus_lr: It replaces `lr` in `consensus`, whose local steps and outer momentum may need a lower rate.
     """
 
     name: str
@@ -49,6 +50,7 @@ class TaskDefaults:
     lr_decay_every: int
     parameters: int | None = None
     download: str = ""
+    consensus_lr: float | None = None
 
     @property
     def remedy(self) -> str:
@@ -71,7 +73,8 @@ class TaskDefaults:
         values |= {name: value for name, value in chosen.items() if value is not None}
         if recipe is not None and recipe.lr_cooldown and not values["lr_decay_every"]:
             values.setdefault("lr_cooldown", recipe.lr_cooldown)
-        lr = self.lr * (1 - values["momentum"]) / (1 - self.momentum)
+        lr = self.consensus_lr if self.consensus_lr and recipe is not None and recipe.consensus else self.lr
+        lr = lr * (1 - values["momentum"]) / (1 - self.momentum)
         if recipe is not None and recipe.lr is not None:
             return {"lr": recipe.lr, **values}
         return {"lr": float(f"{lr:.6g}"), **values}
@@ -80,7 +83,8 @@ class TaskDefaults:
 # digits: the accuracy of 7 nodes with a trimmed mean, f = 1, is 0.96 at step 100 and 0.967 to 0.981 at step 200.
 # mnist, fashion-mnist: the settings are those of MoNNA's experiments (arXiv 2209.10931), which run 600 steps with 26
 # nodes. MoNNA's momentum m ← βm + (1−β)g is 1−β times torch's, so its lr of 0.75 is 0.0075 here.
-# cifar10: with 224 samples a step over all nodes, the accuracy is 0.52 at step 400.
+# cifar10: with 224 samples a step over all nodes, the accuracy is 0.52 at step 400. Five nodes of consensus with
+# Dirichlet(0.5) reach 0.57, 0.59 and 0.55 after 100 rounds at the rates 0.005, 0.01 and 0.02.
 # mnist-mlp: the settings are those of arXiv 2003.00010.
 # regression: the benchmark's step size 1.5/(t+1) applies to a sum of five gradients, while ours applies to their mean.
 _MNIST = TaskDefaults(
@@ -135,6 +139,7 @@ TASKS: dict[str, TaskDefaults] = {
             local_batch=32,
             momentum=0.9,
             lr=0.03,
+            consensus_lr=0.01,
             lr_decay_every=0,
             parameters=62_006,
             download="https://www.cs.toronto.edu/~kriz/cifar-10-binary.tar.gz",

@@ -41,11 +41,13 @@ def test_small_model_meets_its_worst_attacks_again_at_the_lower_rate(monkeypatch
     monkeypatch.setattr(Setting, "train", train)
     monkeypatch.setattr(cifar, "on_real_nodes", lambda *_: Result(0.7))
     CliRunner().invoke(app, f"cifar --data-dir {tmp_path} --results {tmp_path}/runs.jsonl", catch_exceptions=False)
-    assert trained[-5:] == [(0.03, "climb"), *((cifar.LOWER_RATE, attack) for attack in scores)]
+    assert trained[-5:] == [(cifar.HIGH_RATE, "climb"), *((0.01, attack) for attack in scores)]
 
 
 def test_missing_run_is_named():
-    with pytest.raises(ConfigError, match=r"lack a run of consensus, seed 1000, .*, with the rule judged-huber-mean"):
+    with pytest.raises(
+        ConfigError, match=r"lack a run of consensus at 0.03, seed 1000, .*, with the rule judged-huber-mean"
+    ):
         list(cifar.rows(Results(None)))
 
 
@@ -59,7 +61,7 @@ def test_command_without_data_prints_the_figures_of_the_manual():
     assert f"costs `consensus` {honest - attacked:.1f} points" in section
     honest, attacked = accuracy[cifar.COOLED]
     assert f"and {honest - attacked:.1f} if that rate cools down" in section
-    others = sorted(accuracy[cifar.SMALL][1:])[cifar.REPEATED :]
+    others = sorted(accuracy[cifar.FASTER][1:])[cifar.REPEATED :]
     assert f"five steady attacks leave {others[0]:.0f} to {others[-1]:.0f} %" in section
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from p2pnode.cli.draft.continuation import _inherited_start
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.extensions.plugins import discover
@@ -134,3 +135,11 @@ def test_faulty_plugin_is_reported_with_a_remedy(install, entry, use, code, name
     with raises(code, match=f"^p2pnode.tasks: .*{named}") as refused:
         use("line")
     assert refused.value.remedy
+
+
+def test_cifar10_has_a_lower_rate_only_in_consensus():
+    def rate(recipe, **chosen):
+        return find("cifar10").schedule(RECIPES[recipe], chosen)["lr"]
+
+    assert (rate("consensus"), rate("trimmed")) == (0.01, 0.03)
+    assert (rate("consensus", momentum=0.0), rate("consensus", lr=0.5)) == (0.1, 0.5)
