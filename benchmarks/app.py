@@ -93,7 +93,7 @@ def main() -> None:
 
     scripts/bench quality --data-dir data      how close five real nodes come to pooled training, on eight workloads
 
-    scripts/bench quality-under-attack --data-dir data  the same under the worst attacks, in one process
+    scripts/bench quality-under-attack --data-dir data  what they keep under each seed's worst attack
 
     scripts/bench worst-cases                  its stored results after 600 rounds, with their losses
 

@@ -27,7 +27,6 @@ EXTRAS = {
     "lightning": ("integrations/lightning.py",),
     "onnx": ("export/",),
     "ray": ("testbed/experiments/",),
-    "search": ("testbed/attacks/aiming/spaces.py", "testbed/attacks/aiming/worst.py"),
     "tensorboard": ("monitoring/tensorboard.py",),
     "transformers": (
         "integrations/transformers.py",

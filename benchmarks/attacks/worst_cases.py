@@ -11,16 +11,17 @@ from typing import Annotated
 import typer
 
 from benchmarks.app import AsJson, app, report
-from benchmarks.quality.attacked import ABSENT, CALM, REAL, Grid, percent_closed
+from benchmarks.quality.attacked import ABSENT, CALM, REAL, Grid, in_percent
 from benchmarks.quality.gap import CENTRAL
 from benchmarks.quality.results import MEASURED, Result, Results
+from benchmarks.quality.training import share_closed
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.worst import harm_of
 
 LONG_RUNS = MEASURED / "long-runs.jsonl"
 
 SEEDS = 5, 6, 7
-"""These seeds have chosen no setting, and no search trains with them."""
+"""These seeds are those of the stored runs."""
 
 _COLUMN = re.compile(r"(?:(\w+), )?(\d) of \d: (.+)")
 
@@ -30,7 +31,7 @@ class Row:
     """The means over the seeds. They are NaN if the training of any seed has diverged.
 
     Args:
-        run: The network, as a column of `quality-under-attack`, and its attack.
+        run: The network, as a column of `quality-under-attack`, and its attack. `worst` is each seed's own.
         score, worst_seed: These are test accuracies, or test losses if the workload has no accuracy.
         gap_closed: The percentage of the gap from one honest site alone to the honest sites' pooled data.
     """
@@ -98,10 +99,14 @@ def row_of(known: Results, grid: Grid, name: str, seeds: Sequence[int] = SEEDS) 
         score=fmean(one.score for one in found),
         worst_seed=max(found, key=_harm).score,
         loss=fmean(losses) if len(losses) == len(found) else None,
-        gap_closed=percent_closed(found, alone, pooled) if alone and pooled else None,
+        gap_closed=_percent_closed(found, alone, pooled) if alone and pooled else None,
         search=found[0].search,
         run=name,
     )
+
+
+def _percent_closed(*results_alone_and_pooled: Sequence[Result]) -> float:
+    return in_percent(fmean(map(share_closed, *([one.score for one in each] for each in results_alone_and_pooled))))
 
 
 def rows_of(

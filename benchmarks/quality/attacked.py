@@ -1,12 +1,15 @@
-"""The share of the gap to pooled training that a network still closes under the worst attack that a search finds."""
+"""What a network keeps under the worst attack that a search finds for each seed, beside the two-site mark.
+
+One site can always contradict one other site. So the *mark* is the score of the plain mean without the attackers and
+as many of the most valuable honest sites. A *share* runs from one honest site alone, 0, to that mark, 100.
+"""
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import pairwise, product
 from pathlib import Path
-from statistics import fmean
 from typing import Annotated
 
 import torch
@@ -17,17 +20,15 @@ from benchmarks.quality import training
 from benchmarks.quality.data import LAYOUT
 from benchmarks.quality.gap import CENTRAL, SEEDS
 from benchmarks.quality.lockstep import Settings, attacked_model, resolved_recipe
-from benchmarks.quality.long_workloads import LONG_WORKLOADS, SCHEDULES
 from benchmarks.quality.network import LOCAL_STEPS, together
 from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS, Workload
 from p2pnode.cli.options import names, one_of
 from p2pnode.config.settings.differences import shortest_codec
 from p2pnode.errors import ConfigError, NonFinite
-from p2pnode.testbed.attacks.aiming.aims import MISLABEL
-from p2pnode.testbed.attacks.aiming.spaces import STARTS
-from p2pnode.testbed.attacks.aiming.worst import BUDGET, FAR, SEARCH_SEED, Victim, finalists, harm_of, runs_anywhere
-from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, WITHHOLD, parse, require_rounds
+from p2pnode.testbed.attacks.aiming.aims import MISLABEL, OPPONENTS_ROWS
+from p2pnode.testbed.attacks.aiming.worst import BUDGET, FAR, Victim, finalists, harm_of, runs_anywhere
+from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, WITHHOLD, WORST, parse, require_rounds
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.experiments.provenance import rule_for
 
@@ -43,8 +44,14 @@ REAL = "real"
 CHAINED = "chained"
 """This network of `trimmed` has the codec of a large model. It meets the attacks that are found for the others."""
 
-SEARCHED = "unweighted", "default"
-COLUMNS = "undefended", "absent", *SEARCHED, CHAINED, "calm"
+BALANCED = "balanced"
+"""The honest sites of this network train as a task with `--balance` does."""
+
+SEARCHED = "unweighted", "default", BALANCED
+
+ATTACKED = *SEARCHED, CHAINED, "undefended", REAL
+
+FIGURES = MARK, ABSENT, CALM = "mark", "absent", "calm"
 
 NETWORKS: dict[str, dict[str, tuple[str, str | None]]] = {
     "consensus": {
@@ -52,6 +59,7 @@ NETWORKS: dict[str, dict[str, tuple[str, str | None]]] = {
         "absent": ("consensus", None),
         "unweighted": ("consensus", None),
         "default": ("consensus", None),
+        BALANCED: ("consensus", None),
     },
     MASKED: {
         "undefended": ("consensus", "mean"),
@@ -74,43 +82,42 @@ RUINED = -1000.0
 UNDEFENDED = dict.fromkeys(NODES, "undefended ipm=10,sizes-zero") | {"trimmed": f"undefended {FAR}"}
 """Both attacks oppose the honest move. On models, `ipm` would negate all weights, which an MLP can survive."""
 
-ABSENT, CALM = "absent", "calm"
-
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """Each figure is a share of the gap in percent, from one honest site alone to the honest sites' pooled data.
+    """The scores of one network on one seed. They are test accuracies, or test losses if the workload has no accuracy.
 
     Args:
-        undefended: The rule is the plain mean. A share below `RUINED` is shown as that.
+        network: `unweighted` lacks gradient weighting, and `undefended` has the plain mean.
+        alone: The mean of the honest sites, if each trains by itself.
+        mark: The two-site mark, which is the same for all networks. Its sites are never balanced.
         absent: The honest sites form the network alone. Only in `consensus` are they enough for an f above 0.
-        unweighted, default: This is the mean over the seeds under the network's worst attack, which the next field
-            names. The first network lacks gradient weighting.
-        dsgd_calm, default_calm: All sites are honest, and the gap is that of all their data.
-        chained, chained_calm: These are `default` and `default_calm` of `trimmed` with a codec.
-        real: This is `default` on real nodes.
+        calm: All sites are honest.
+        worst: The score under the worst `attack`. It is NaN if that training has diverged.
+        loss: The test loss of that run on the honest sites' classes.
+        share: The percentage of the way from `alone` to `mark` at which `worst` lies, but at least `RUINED`.
     """
 
     workload: str
     attackers: int
-    undefended: float | None
+    seed: int
+    network: str
+    rule: str | None
+    alone: float
+    mark: float | None
     absent: float | None
-    unweighted: float | None
-    unweighted_under: str | None
-    default: float | None
-    default_under: str | None
-    dsgd_calm: float | None
-    default_calm: float | None
-    chained: float | None = None
-    chained_calm: float | None = None
-    real: float | None = None
+    calm: float | None
+    worst: float | None = None
+    loss: float | None = None
+    share: float | None = None
+    attack: str | None = None
 
 
 @app.command()
 def quality_under_attack(
     data_dir: Annotated[Path, typer.Option(help=f"Folder that holds {LAYOUT}.")],
     workloads: Annotated[
-        str, typer.Option(help=f"A list of workloads, as for `quality`, or of {', '.join(LONG_WORKLOADS | SCHEDULES)}.")
+        str, typer.Option(help=f"A list of {', '.join(training.BUILT_IN)}, or functions as FILE.py:NAME.")
     ] = ",".join(WORKLOADS),
     attackers: Annotated[
         list[int] | None,
@@ -120,12 +127,17 @@ def quality_under_attack(
     results: Annotated[
         Path | None, typer.Option(help="Append each finished run to this file, and skip the runs that it has.")
     ] = None,
+    previews: Annotated[
+        Path | None, typer.Option(help="Keep the many shorter runs of the searches here, and not in the --results.")
+    ] = None,
     columns: Annotated[
-        str, typer.Option(help="A list of the networks to measure. `real` repeats `default` on real nodes.")
-    ] = ",".join(COLUMNS),
-    budget: Annotated[
-        int, typer.Option(min=len(STARTS), help="Choices of `aimed` in each space of a search.")
-    ] = BUDGET,
+        str,
+        typer.Option(
+            help=f"A list of the networks to attack ({', '.join(ATTACKED)}), and of the figures beside them "
+            f"({', '.join(FIGURES)}). `real` repeats `default` on real nodes."
+        ),
+    ] = ",".join(("default", *FIGURES)),
+    budget: Annotated[int, typer.Option(min=0, help="A search's generations of three new attacks.")] = BUDGET,
     as_json: AsJson = False,
     recipe: Annotated[
         str, typer.Option(help="consensus, masked for that with masks, or trimmed beside dsgd.")
@@ -142,33 +154,33 @@ def quality_under_attack(
     local_steps: Annotated[int, typer.Option(min=1, help="The optimizer steps of a round.")] = LOCAL_STEPS,
     search_rounds: Annotated[
         int | None,
-        typer.Option(
-            min=1, help="Search on runs of this length. Its finds and the steady attacks then get whole runs."
-        ),
+        typer.Option(min=1, help="Rank the attacks on runs of this length, or of half the rounds by default."),
     ] = None,
 ) -> None:
-    """How much of the gap to pooled training is closed under the worst attack that the searches find.
+    """What a network keeps under the worst attack, as a share of the way from one site alone to the two-site mark.
 
-    The search is that of `p2pnode experiment`, with a seed of its own. The sites run in one process.
-    `worst-cases` prints the scores and losses of the --results.
+    Each seed gets its own search, which is that of `p2pnode experiment`. The sites run in one process.
+    `worst-cases` prints the means of the --results over the seeds.
     """
     chosen = [name if ":" in name else one_of("workloads", name, training.BUILT_IN) for name in names(workloads)]
-    known, wanted = Results(results), [one_of("columns", name, (*COLUMNS, REAL)) for name in names(columns)]
     recipe = one_of("recipe", recipe, NETWORKS)
+    fitting = [one for one in ATTACKED if one == REAL or one in NETWORKS[recipe]]
+    wanted = [one_of("columns", name, (*fitting, *FIGURES)) for name in names(columns)]
     listed = _listed(names(attacks), recipe) if attacks else []
-    if not listed and SEARCH_SEED in (seed or ()):
-        raise ConfigError(f"--seed {SEARCH_SEED}: the search chooses its attacks on it", remedy="choose another seed")
     if REAL in wanted and "default" not in wanted:
         raise ConfigError("--columns real: it repeats the worst attack on default", remedy="give default,real")
+    known = Results(results)
+    shorter = known if previews is None else Results(previews)
     torch.set_num_threads(1)
 
     def rows() -> Iterator[Row]:
-        for f, name in tracked([*product(attackers or NODES[recipe], chosen)]):
-            length = rounds or max(1, training.prepare(name, data_dir, SEARCH_SEED)[0].steps // local_steps)
-            grid = Grid(name, recipe, f, length, local_steps, rule)
-            yield _Measurement(grid, data_dir, known, budget, search_rounds).row(seed or SEEDS, wanted, listed)
+        for f, name, each in tracked([*product(attackers or NODES[recipe], chosen, seed or SEEDS)]):
+            length = rounds or max(1, training.prepare(name, data_dir, each)[0].steps // local_steps)
+            whole = _Runs(Grid(name, recipe, f, length, local_steps, rule), data_dir, each, known)
+            short = replace(whole, grid=replace(whole.grid, rounds=search_rounds or -(-length // 2)), known=shorter)
+            yield from _Measurement(whole, short, budget, wanted).rows(listed)
 
-    report(rows(), as_json, "Percent of the gap closed under attack")
+    report(rows(), as_json, "Scores under the worst attack")
 
 
 def _runs(attack: str) -> bool:
@@ -202,6 +214,8 @@ def _listed(attacks: Sequence[str], recipe: str) -> list[str]:
 @dataclass(frozen=True)
 class Grid:
     """Names and trains the runs of one workload with f attackers. A run's name has its network, and then its attacks.
+
+    The name of a run for the `MARK` lists the honest sites that are absent.
 
     Args:
         rule: It replaces the default of the table's recipe. The undefended network keeps its own.
@@ -239,9 +253,13 @@ class Grid:
     def work(self, data: Path, seed: int) -> Workload:
         return replace(training.prepare(self.workload, data, seed, self.n)[0], steps=self.rounds * self.local_steps)
 
-    def victim(self, network: str, work: Workload) -> Victim:
+    def victim(self, network: str, work: Workload, *, in_one_process: bool = False) -> Victim:
+        """Describes a network to the search. Only an attacker `in_one_process` can train on one honest site's rows."""
+
         def runs(attack: str) -> bool:
             aim = parse(attack).aim
+            if aim is not None and aim.rows == OPPONENTS_ROWS and not in_one_process:
+                return False
             return work.loss is None if aim is not None and aim.goal == MISLABEL else _runs(attack)
 
         is_sgd = isinstance(work.optimizer(work.model().parameters(), lr=work.lr), torch.optim.SGD)
@@ -255,27 +273,38 @@ class Grid:
         )
 
     def train(self, name: str, data: Path, seed: int) -> Result:
-        """A training that diverges has NaN for its score and its loss."""
+        """A training that diverges has NaN for its score and its losses.
+
+        Raises:
+            ConfigError: if the network is balanced, and the workload has no classes.
+        """
         (network, _, listed), work = name.partition(" "), self.work(data, seed)
         if network in CENTRAL:
             honest = self.n if listed == CALM else self.n - self.f
             return training.without_network(work, seed, honest, pools=network == "pooled")
         (recipe, rule), masks = self._recipe_and_rule(network), self._masks(network)
-        f, attacks = self.f, () if listed in (CALM, "") else names(listed)
+        f, attacks = self.f, () if listed in (CALM, ABSENT, "") or network == MARK else names(listed)
         if network == REAL:
             options = f"--recipe {recipe} --f {f} --byzantine {f} --attack {listed}"
             options += " --certify" * (recipe == "trimmed")
             options += " --secure-aggregation --tensor-sizes" * masks + (f" --rule {rule}" if rule else "")
             return together(self.workload, data, seed, work.steps, options, self.n, self.local_steps)
-        if network == ABSENT:
-            work, f = replace(work, parts=work.parts[:-f]), 0 if masks else (self.n - f - 1) // 3
+        parts = work.parts
+        if network == MARK:
+            parts, f = [rows for site, rows in enumerate(parts[:-f]) if str(site) not in names(listed)], 0
+        elif ABSENT in (network, listed):
+            parts, f = parts[:-f], 0 if masks else (self.n - f - 1) // 3
+        present = replace(work, parts=parts)
+        if network == BALANCED:
+            present = training.balanced(present, f)
         try:
             model = attacked_model(
-                work, seed, f, attacks, weighs=self._weighs(network), own={}, **self._settings(network)
+                present, seed, f, attacks, weighs=self._weighs(network), own={}, **self._settings(network)
             )
         except NonFinite:
-            return Result(math.nan, loss=math.nan)
-        return Result(work.score(model), loss=work.test_loss(model))
+            return Result(math.nan, loss=math.nan, honest_loss=math.nan)
+        honest_loss = work.honest_loss(model, self.n - self.f)
+        return Result(work.score(model), loss=work.test_loss(model), honest_loss=honest_loss)
 
     def _settings(self, network: str) -> Settings:
         recipe, rule = self._recipe_and_rule(network)
@@ -288,74 +317,115 @@ class Grid:
         )
 
     def _recipe_and_rule(self, network: str) -> tuple[str, str | None]:
-        recipe, rule = NETWORKS[self.recipe]["default" if network == REAL else network]
+        recipe, rule = NETWORKS[self.recipe][{REAL: "default", MARK: "undefended"}.get(network, network)]
         return recipe, rule if recipe == "dsgd" else rule or self.rule
 
     def _masks(self, network: str) -> bool:
-        return self.recipe == MASKED and network != "undefended"
+        return self.recipe == MASKED and network not in ("undefended", MARK)
 
     def _weighs(self, network: str) -> bool:
-        return self.recipe != "trimmed" and network != "unweighted"
+        return self.recipe != "trimmed" and network not in ("unweighted", MARK)
 
 
-def percent_closed(results: Sequence[Result], alone: Sequence[Result], pooled: Sequence[Result]) -> float:
-    """Returns the mean of the seeds' shares of the gap, but at least `RUINED`."""
-    scores = ([one.score for one in each] for each in (results, alone, pooled))
-    share = 100 * fmean(map(training.share_closed, *scores))
-    return RUINED if math.isnan(share) else max(RUINED, share)
+@dataclass(frozen=True)
+class _Runs:
+    """The runs of a grid on one seed. It trains those that `known` lacks."""
+
+    grid: Grid
+    data: Path
+    seed: int
+    known: Results
+
+    @cached_property
+    def work(self) -> Workload:
+        return self.grid.work(self.data, self.seed)
+
+    def key(self, name: str) -> Run:
+        return self.grid.run(name, self.seed)
+
+    def result(self, name: str) -> Result:
+        if (result := self.known.get(self.key(name))) is None:
+            self.known.add(self.key(name), result := self.grid.train(name, self.data, self.seed))
+        return result
+
+    def harm(self, network: str, attack: str) -> float:
+        result = self.result(f"{network} {attack}")
+        return harm_of(result.score, is_accuracy=result.score != result.loss)
+
+    def mark(self) -> float:
+        """Returns the two-site mark. With several attackers, it leaves out one most valuable site after the other."""
+        absent, sites = set[str](), {*map(str, range(self.grid.n - self.grid.f))}
+        for _ in range(self.grid.f):
+            choices = [",".join(sorted({*absent, site})) for site in sorted(sites - absent)]
+            absent = {*names(worst := max(choices, key=partial(self.harm, MARK)))}
+        return self.result(f"{MARK} {worst}").score
 
 
 @dataclass(frozen=True)
 class _Measurement:
-    """Searches the attacks of a grid, and trains the runs that `known` lacks."""
+    """Searches the attacks on one seed. It ranks them by the `short` runs.
 
-    grid: Grid
-    data: Path
-    known: Results
+    The end of a search is stored as the run `NETWORK worst`, so that nobody needs its short runs afterwards.
+    """
+
+    whole: _Runs
+    short: _Runs
     budget: int
-    search_rounds: int | None
+    columns: Collection[str]
 
-    def row(self, seeds: Sequence[int], columns: Collection[str], listed: Sequence[str]) -> Row:
-        grid, networks = self.grid, NETWORKS[self.grid.recipe]
-        columns = {*columns} & {*networks, CALM, REAL}
-        absent = self._closes(ABSENT, seeds) if ABSENT in columns else None
+    def rows(self, listed: Sequence[str]) -> Iterator[Row]:
+        """Yields a row for each attacked network. Without one, the rows compare the calm networks."""
+        whole, attacked = self.whole, [one for one in ATTACKED if one in self.columns]
+        if not attacked:
+            yield from (self._row(one) for one in ("pooled", "dsgd") if one in {*CENTRAL, *NETWORKS[whole.grid.recipe]})
+            yield self._row("default")
         # A search is partly luck. So each network also meets the attacks that were found for the others.
-        found = listed or [one for network in SEARCHED if network in columns for one in self._finalists(network)]
-        search = None if listed else f"budget {self.budget}, {self.search_rounds or grid.rounds} rounds"
-        unweighted, default, chained = (
-            min((self._closes(f"{network} {one}", seeds, search), one) for one in found)
-            if found and network in columns
-            else (None, None)
-            for network in (*SEARCHED, CHAINED)
+        found = listed or [self._searched(network) for network in SEARCHED if network in attacked]
+        worst: dict[str, str | None] = {}
+        for network in attacked:
+            met = [*filter(None, [worst.get("default")])] if network in ("undefended", REAL) else found
+            if network == "undefended":
+                met = [name.partition(" ")[2] for name in whole.grid.undefended(met)]
+            worst[network] = attack = max(met, key=partial(whole.harm, network), default=None)
+            if attack and network in SEARCHED and not listed:
+                self._keep(network, attack)
+            yield self._row(network, attack)
+
+    def _row(self, network: str, attack: str | None = None) -> Row:
+        whole, grid, columns = self.whole, self.whole.grid, self.columns
+        alone, mark = whole.result("alone").score, whole.mark() if MARK in columns else None
+        absent = {BALANCED: f"{BALANCED} {ABSENT}", "pooled": "pooled"}.get(network, ABSENT)
+        row = Row(
+            *(grid.workload, grid.f, whole.seed, network, whole.key(network).rule, alone, mark),
+            absent=whole.result(absent).score if ABSENT in columns else None,
+            calm=whole.result(f"{network} {CALM}").score if CALM in columns and network != REAL else None,
         )
-        controls = grid.undefended([default[1]] if default[1] else []) if "undefended" in columns else []
-        undefended = min((self._closes(name, seeds) for name in controls), default=None)
-        calm = (
-            self._closes(f"{network} {CALM}", seeds) if CALM in columns and network in networks else None
-            for network in ("dsgd", "default")
-        )
-        return replace(
-            Row(grid.workload, grid.f, undefended, absent, *unweighted, *default, *calm),
-            chained=chained[0],
-            chained_calm=self._closes(f"{CHAINED} {CALM}", seeds) if {CHAINED, CALM} <= columns else None,
-            real=self._closes(f"{REAL} {default[1]}", seeds) if REAL in columns else None,
-        )
+        if attack is None:
+            return row
+        result = whole.result(f"{network} {attack}")
+        share = None if mark in (None, alone) else in_percent(training.share_closed(result.score, alone, mark))
+        return replace(row, worst=result.score, loss=result.honest_loss, share=share, attack=attack)
 
-    def _finalists(self, network: str) -> list[str]:
-        work = self.grid.work(self.data, SEARCH_SEED)
+    @property
+    def _search(self) -> str:
+        return f"budget {self.budget}, {self.short.grid.rounds} rounds" + ", for real nodes" * (REAL in self.columns)
 
-        def harm(grid: Grid, attack: str) -> float:
-            return harm_of(self._result(grid, f"{network} {attack}", SEARCH_SEED).score, is_accuracy=work.loss is None)
+    def _searched(self, network: str) -> str:
+        """Returns the worst attack that the search finds, or that an equal search has stored."""
+        whole, stored = self.whole, self.whole.known.get(self.whole.key(f"{network} {WORST}"))
+        if stored and stored.attack and stored.search == self._search:
+            return stored.attack
+        victim = whole.grid.victim(network, whole.work, in_one_process=REAL not in self.columns)
+        harm, preview = partial(whole.harm, network), partial(self.short.harm, network)
+        self._keep(network, attack := finalists(victim, harm, self.budget, preview, whole.seed)[0])
+        return attack
 
-        preview = partial(harm, replace(self.grid, rounds=self.search_rounds)) if self.search_rounds else None
-        return finalists(self.grid.victim(network, work), partial(harm, self.grid), self.budget, preview)
+    def _keep(self, network: str, attack: str) -> None:
+        whole, run = self.whole, self.whole.key(f"{network} {WORST}")
+        if (stored := whole.known.get(run)) is None or (stored.attack, stored.search) != (attack, self._search):
+            whole.known.add(run, replace(whole.result(f"{network} {attack}"), search=self._search, attack=attack))
 
-    def _closes(self, name: str, seeds: Sequence[int], search: str | None = None) -> float:
-        ends = [f"{end} {CALM}" if name.endswith(CALM) else end for end in CENTRAL]
-        results = [self._result(self.grid, name, seed, search) for seed in seeds]
-        return percent_closed(results, *([self._result(self.grid, end, seed) for seed in seeds] for end in ends))
 
-    def _result(self, grid: Grid, name: str, seed: int, search: str | None = None) -> Result:
-        if (result := self.known.get(run := grid.run(name, seed))) is None:
-            self.known.add(run, result := replace(grid.train(name, self.data, seed), search=search))
-        return result
+def in_percent(share: float) -> float:
+    """Returns a share in percent, but at least `RUINED`."""
+    return RUINED if math.isnan(share) else max(RUINED, 100 * share)

@@ -9,7 +9,7 @@ from torch import nn
 from benchmarks.quality.training import Site
 from benchmarks.quality.workloads import SGD, Workload, constant
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.attacks.aiming.aims import MISLABEL, OWN_ROWS, Aim
+from p2pnode.testbed.attacks.aiming.aims import MISLABEL, OPPONENTS_ROWS, OWN_ROWS, Aim
 from p2pnode.testbed.attacks.aiming.training import AttackerOptimizer, rows_among
 from p2pnode.testbed.attacks.registry import ASCENT, parse, training_among
 
@@ -39,7 +39,10 @@ def _steered_site(work: Workload, model: nn.Module, aim: Aim, f: int, seed: int)
             f"--attacks {aim}: it needs samples with one class, and a workload has a loss of its own",
             remedy="choose another goal, or leave out table, vae and gpt",
         )
-    rows = torch.cat(work.parts[-f:]) if aim.rows == OWN_ROWS else rows_among(torch.cat(work.parts), aim)
-    site = Site(replace(work, parts=[rows], first_parts=None, clip=None), model, [0], seed)
+    if aim.rows == OPPONENTS_ROWS:
+        rows = work.parts[min(aim.opponent or 0, len(work.parts) - f - 1)]
+    else:
+        rows = torch.cat(work.parts[-f:]) if aim.rows == OWN_ROWS else rows_among(torch.cat(work.parts), aim)
+    site = Site(replace(work, parts=[rows], first_parts=None, clip=None, balance=None), model, [0], seed)
     site.steer, site.mislabels = AttackerOptimizer(aim).step, aim.goal == MISLABEL
     return site

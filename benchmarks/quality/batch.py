@@ -11,7 +11,6 @@ from torch import Tensor, nn
 from benchmarks.quality.training import Site
 from benchmarks.quality.workloads import SGD, Adam, Workload
 from p2pnode.arrays.replay import traced
-from p2pnode.testbed.attacks.false_labels import mislabelled
 from p2pnode.training.batched_gradients import BATCHED_PARAMETERS_MAX, stacked_gradients
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.gradient_weighting.weighting import Reading
@@ -68,9 +67,13 @@ class Batch:
         self.sites, self._work, self._done = sites, sites[0].work, 0
         self._rows = torch.stack([site.batches for site in sites], 1)
         self._vectors = torch.stack([site.vector for site in sites])
-        self._mislabels = torch.tensor([site.mislabels for site in sites])
+        self._of_sites = [torch.tensor([site.mislabels for site in sites])]
+        if any(site.balance for site in sites):
+            with torch.no_grad():
+                zeros = torch.zeros_like(sites[0].model(self._work.train[0][:1]))
+            self._of_sites.append(torch.stack([one.balance.adjust(zeros) if one.balance else zeros for one in sites]))
         example = (one[0] for one in self._samples(1))
-        self._compute = traced(stacked_gradients(sites[0].model, self._loss), self._vectors, *example, self._mislabels)
+        self._compute = traced(stacked_gradients(sites[0].model, self._loss), self._vectors, *example, *self._of_sites)
         self._gradients, self._format = torch.zeros_like(self._vectors), SizeFormat(sites[0].shapes)
         for site, vector in zip(sites, self._vectors, strict=True):
             site.vector = vector
@@ -85,19 +88,20 @@ class Batch:
         rows = self._rows[self._done : self._done + steps]
         return [one.index_select(0, rows.flatten()).view(*rows.shape, *one.shape[1:]) for one in self._work.train]
 
-    def _loss(self, model: nn.Module, x: Tensor, y: Tensor, mislabels: Tensor) -> Tensor:
-        if any(site.mislabels for site in self.sites):
-            y = torch.where(mislabels, mislabelled(model, x, y)[1], y)
+    def _loss(self, model: nn.Module, x: Tensor, y: Tensor, mislabels: Tensor, shift: Tensor | None = None) -> Tensor:
         if self._work.loss is not None:
             return self._work.loss(model, x, y)
+        logits = model(x) if shift is None else model(x) + shift
+        if any(site.mislabels for site in self.sites):
+            y = torch.where(mislabels, logits.detach().scatter(1, y[:, None], -torch.inf).argmax(1), y)
         # Under vmap, torch's own cross-entropy would double the number of operations.
-        return -torch.log_softmax(model(x), -1).gather(-1, y.unsqueeze(-1)).mean()
+        return -torch.log_softmax(logits, -1).gather(-1, y.unsqueeze(-1)).mean()
 
     @torch.inference_mode()
     def train(self, steps: int) -> None:
         """Takes the next optimizer steps of all sites."""
         for x, y in zip(*self._samples(steps), strict=True):
-            self._gradients.copy_(self._compute(self._vectors, x, y, self._mislabels))
+            self._gradients.copy_(self._compute(self._vectors, x, y, *self._of_sites))
             for optimizer in self._optimizers:
                 optimizer.step(self._done)
             self._done += 1

@@ -1,4 +1,4 @@
-"""Four workloads of 600 rounds, in which an attacker's small gains have time to add up.
+"""Workloads of 600 rounds, and the `ORDINARY_WORKLOADS` of 300, in which an attacker's small gains have time to add up.
 
 Each model has a few thousand weights. That is enough for every stage of the defence to act, and a run takes seconds.
 The learning rates are constant, so `replace(work, steps=…)` only ends the same training sooner or later.
@@ -19,11 +19,18 @@ from torch.nn import functional
 
 from benchmarks.quality.data import Samples, image_sets, question_sets
 from benchmarks.quality.workloads import SGD, SITES, Adam, Workload, constant, perceptron, split
+from p2pnode.errors import ConfigError
 from p2pnode.training.tasks import builtin_data
 
 _long = partial(Workload, schedule=constant, steps=6000, batch=16, batched=True)
 
-_SCHEDULED_STEPS = 2000
+_ORDINARY_STEPS, _SCHEDULED_STEPS = 3000, 2000
+
+_CAMERAS = (
+    (0, 0, 1.0), (3, 0, 0.5), (0, 3, 2.0), (-3, -3, 1.0), (-3, 2, 0.7),
+    (2, -3, 1.5), (3, 3, 1.0), (-2, 0, 2.0), (0, -2, 0.5),
+)  # fmt: skip
+"""Each site of `long_shifted` moves its images by so many pixels down and right, and raises them to this power."""
 
 
 def long_sgd(data: Path, seed: int, sites: int = SITES) -> Workload:
@@ -55,6 +62,57 @@ def long_alike(data: Path, seed: int, sites: int = SITES) -> Workload:
     return _long(partial(perceptron, 49, 32), train, test, parts, SGD, 0.01)
 
 
+def long_ordinary(data: Path, seed: int, sites: int = SITES) -> Workload:
+    """SGD trains the MLP of `long_sgd`, split by Dirichlet(0.5)."""
+    work = long_sgd(data, seed, sites)
+    return replace(work, parts=split(work.train, seed, sites, 0.5), steps=_ORDINARY_STEPS)
+
+
+def long_cnn(data: Path, seed: int, sites: int = SITES) -> Workload:
+    """SGD trains two convolutions and a linear layer on the images and the split of `long_ordinary`."""
+
+    def model() -> nn.Module:
+        first, second = Convolution(7, 1, 8, kernel=3, stride=2), Convolution(3, 8, 16, kernel=2, stride=1)
+        return nn.Sequential(first, nn.ReLU(), second, nn.ReLU(), nn.Linear(64, 10))
+
+    return replace(long_ordinary(data, seed, sites), model=model)
+
+
+def long_shifted(data: Path, seed: int, sites: int = SITES) -> Workload:
+    """SGD trains the MLP of `long_sgd` on IID labels, but each site has a camera with its own offset and contrast.
+
+    The test images come in equal shares from the cameras of the honest sites, which are all but the last one or two.
+    """
+    if sites > len(_CAMERAS):
+        raise ConfigError(f"long_shifted: it has no cameras for {sites} sites", remedy=f"use {len(_CAMERAS)} or fewer")
+    work = replace(long_sgd(data, seed, sites), steps=_ORDINARY_STEPS)
+    parts, honest = split(work.train, seed, sites, None), sites - (sites - 1) // 3
+    x, test_x = work.train[0].clone(), work.test[0].clone()
+    for site, rows in enumerate(parts):
+        train, test = _small_images(data / "fashion-mnist", _CAMERAS[site])
+        x[rows] = train[0][rows]
+        if site < honest:
+            test_x[site::honest] = test[0][site::honest]
+    return replace(work, train=(x, work.train[1]), test=(test_x, work.test[1]), parts=parts)
+
+
+class Convolution(nn.Conv2d):
+    """Convolves square images of this `side` by one matrix product, which is fast under `vmap`.
+
+    Each image and each result is a row of numbers, in the order (height, width, channels).
+    """
+
+    def __init__(self, side: int, inputs: int, outputs: int, kernel: int, stride: int) -> None:
+        super().__init__(inputs, outputs, kernel, stride)
+        places = torch.arange(side * side * inputs).view(side, side, inputs)
+        self._patches = places.unfold(0, kernel, stride).unfold(1, kernel, stride).flatten()
+
+    def forward(self, images: Tensor) -> Tensor:
+        kernels = self.weight.flatten(1)
+        patches = images.index_select(1, self._patches).unflatten(1, (-1, kernels.shape[1]))
+        return functional.linear(patches, kernels, self.bias).flatten(1)
+
+
 class MeanEmbedding(nn.Embedding):
     """Averages the embeddings of a text's words. Unlike `nn.EmbeddingBag`, it runs under `vmap`."""
 
@@ -63,10 +121,11 @@ class MeanEmbedding(nn.Embedding):
 
 
 @cache
-def _small_images(folder: Path) -> tuple[Samples, Samples]:
+def _small_images(folder: Path, camera: tuple[int, int, float] = _CAMERAS[0]) -> tuple[Samples, Samples]:
     """Returns the training and the test images as rows of 49 standardized numbers."""
-    train, test = image_sets(folder)
-    x, test_x = (functional.avg_pool2d(one.view(-1, 1, 28, 28), 4).flatten(1) for one, _ in (train, test))
+    (train, test), (down, right, power) = image_sets(folder), camera
+    moved = (functional.pad(one.view(-1, 1, 28, 28), (right, -right, down, -down)) for one, _ in (train, test))
+    x, test_x = (functional.avg_pool2d(one, 4).flatten(1) ** power for one in moved)
     return ((x - x.mean()) / x.std(), train[1]), ((test_x - x.mean()) / x.std(), test[1])
 
 
@@ -81,6 +140,10 @@ def _short_questions(folder: Path, intents: int, length: int) -> tuple[Samples, 
 
 LONG_WORKLOADS: dict[str, Callable[[Path, int, int], Workload]] = {
     one.__name__: one for one in (long_sgd, long_adam, long_text, long_alike)
+}
+
+ORDINARY_WORKLOADS: dict[str, Callable[[Path, int, int], Workload]] = {
+    one.__name__: one for one in (long_ordinary, long_cnn, long_shifted)
 }
 
 

@@ -47,6 +47,8 @@ class Result:
         curve: Pairs of the gradients that a site has computed, and the score then.
         loss: The final test loss. It equals the score of a workload that has no accuracy.
         search: The budget and the length of the search that has chosen the run's attack.
+        honest_loss: The final test loss on the honest sites' classes.
+        attack: The attack that a search has found, if the run's name only says `worst`.
     """
 
     __pydantic_config__ = ConfigDict(extra="forbid")
@@ -58,6 +60,8 @@ class Result:
     curve: Sequence[tuple[int, float]] | None = None
     loss: float | None = None
     search: str | None = None
+    honest_loss: float | None = None
+    attack: str | None = None
 
 
 _RUN, _RESULT = TypeAdapter(Run), TypeAdapter(Result)

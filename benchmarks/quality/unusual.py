@@ -68,11 +68,17 @@ def _own_feature(data: Path, seed: int) -> Workload:
     return Workload(model, rows(SITES), rows(1), parts, workloads.Adam, 3e-3, workloads.constant, 400, 32)
 
 
+def _with_sgd(make: Callable[[Path, int], Workload], lr: float) -> Callable[[Path, int], Workload]:
+    return lambda data, seed: replace(make(data, seed), optimizer=SGD, lr=lr)
+
+
 CASES: dict[str, tuple[Callable[[Path, int], Workload], Habits]] = {
     "rare-class": (_rare_class, USUAL),
     "rare-class-sgd": (_rare_class_with_sgd, USUAL),
     "own-rows": (_own_rows, USUAL),
+    "own-rows-sgd": (_with_sgd(_own_rows, 1.0), USUAL),
     "own-feature": (_own_feature, USUAL),
+    "own-feature-sgd": (_with_sgd(_own_feature, 0.02), USUAL),
     "slow": (workloads.text, Habits(pace=0.2)),
     "large": (workloads.text, Habits(samples=20, script=lambda work: replace(work, batch=8 * work.batch))),
     "among-small-sites": (_among_small_sites, Habits(samples=100)),

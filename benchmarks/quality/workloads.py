@@ -15,6 +15,7 @@ from torch.nn import functional
 
 from benchmarks.quality.data import TOKENS, TRAINING_IMAGES, Samples, image_sets, images, passage_sets, question_sets
 from p2pnode.errors import ConfigError
+from p2pnode.training.balance import Balance
 from p2pnode.training.datasets.partition import partition
 
 SITES = 5
@@ -56,6 +57,7 @@ class Workload:
             loss are then traced once, so their Python code must do the same in every step.
         first_parts: In the first half of the run, each site has these rows in place of its part.
         frozen_at_first: So many of the model's first tensors get no gradient in that half. It must not be `batched`.
+        balance: It returns the correction of a site with these labels, as in a task with `--balance`.
     """
 
     model: Callable[[], nn.Module]
@@ -72,6 +74,7 @@ class Workload:
     batched: bool = False
     first_parts: list[Tensor] | None = None
     frozen_at_first: int = 0
+    balance: Callable[[Tensor], Balance] | None = None
 
     @torch.no_grad()
     def score(self, model: nn.Module) -> float:
@@ -84,6 +87,21 @@ class Workload:
         """Returns the mean loss on the test samples. It can grow without bound while the accuracy still holds."""
         torch.manual_seed(0)  # the loss of `vae` draws random numbers
         return float((self.loss or cross_entropy)(model.eval(), *self.test))
+
+    @torch.no_grad()
+    def honest_loss(self, model: nn.Module, honest: int) -> float:
+        """Returns the test loss with each row weighted by the share of its class that the first `honest` sites have.
+
+        No rule can teach a class that only an attacker has. A workload with a `loss` of its own has no classes.
+        """
+        if self.loss is not None:
+            return self.test_loss(model)
+        (x, y), labels = self.test, self.train[1]
+        logits = model.eval()(x)
+        own, everyones = (
+            labels[torch.cat(parts)].bincount(minlength=logits.shape[1]) for parts in (self.parts[:honest], self.parts)
+        )
+        return float(functional.cross_entropy(logits, y, own / everyones.clamp(min=1)))
 
 
 class Transformer(nn.Module):

@@ -341,12 +341,12 @@ class SearchSettings(Settings):
     """The search for the attack `worst`. It runs once for each cell that has this attack.
 
     Args:
-        budget: after the built-in attacks, the search tries up to so many choices of `aimed` of each kind: those that
-            follow the honest vectors, keep one direction, or train. The first 12 of each are fixed.
+        budget: after the built-in attacks, and some known choices of `aimed`, the search tries so many generations of
+            three new ones. These are random, or changes of the worst so far.
         seeds: each attack of the search trains once for each of these. No cell may have one of them.
     """
 
-    budget: Annotated[int, Field(ge=12, le=10_000)] = Field(60, description="choose from 12 to 10,000 attacks")
+    budget: Annotated[int, Field(ge=12, le=10_000)] = Field(60, description="choose from 12 to 10,000 generations")
     seeds: Annotated[tuple[Annotated[int, Field(ge=0, lt=2**63)], ...], Field(strict=False, min_length=1)] = Field(
         (SEARCH_SEED, SEARCH_SEED + 1), description="write a list of integers from 0"
     )

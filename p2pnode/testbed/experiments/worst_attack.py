@@ -14,7 +14,7 @@ import torch
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL
-from p2pnode.testbed.attacks.aiming.spaces import Attacks
+from p2pnode.testbed.attacks.aiming.space import Attacks
 from p2pnode.testbed.attacks.aiming.worst import Search, Victim, harm_of
 from p2pnode.testbed.attacks.backdoor import class_scores
 from p2pnode.testbed.attacks.false_sizes import lie_among

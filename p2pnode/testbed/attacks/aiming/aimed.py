@@ -6,9 +6,11 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from p2pnode.testbed.attacks.aiming.aims import CLIMB, GEOMETRIC, LASTING, MISLABEL, Aim
+from p2pnode.testbed.attacks.aiming.aims import ADAPT, CLIMB, GEOMETRIC, LASTING, MISLABEL, Aim
 from p2pnode.testbed.attacks.aiming.evasion import Disguise, steered
 from p2pnode.testbed.attacks.aiming.hidden_layers import hidden_layers, killing_pull
+from p2pnode.testbed.attacks.aiming.insider import Insider
+from p2pnode.testbed.attacks.aiming.variation import HonestVariation
 from p2pnode.testbed.attacks.line_search import BLIND_FACTOR
 from p2pnode.testbed.attacks.published import PoisonedFL
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, model_of, random_like, spread, unit
@@ -19,6 +21,9 @@ _BAITED = 0.5
 """A bait has worked while an honest member keeps less than this share of its weight."""
 
 _RIVAL_ROUNDS, _RIVAL_DECAY = 30, 0.5
+
+_FIRST_REACH, _REACH_MIN, _ADAPTATION = 0.7, 0.02, 0.4
+"""An attacker that adapts multiplies its reach in each round by exp(_ADAPTATION · (its factor − its share))."""
 
 _TARGET_SIZE_MIN = 0.1
 """The weights of the target have at least this root mean square, since a model may begin at zero."""
@@ -37,6 +42,9 @@ class Aimed:
         self._past: dict[str, Tensor] = {}
         self._poisoned = PoisonedFL(factor=1)
         self._disguise = Disguise(aim)
+        self._variation = HonestVariation(aim.white)
+        self._adapted_reach = _FIRST_REACH
+        self._rounds = 0
 
     def __call__(self, context: AttackContext) -> Tensor:
         if not self._aim.trained:
@@ -78,12 +86,15 @@ class Aimed:
             pull.add_(unit(killing_pull(layers[0], context.model, context.honest)), alpha=aim.kill)
         if aim.rival:
             pull.add_(unit(self._pull_of_rival(context)), alpha=aim.rival)
+        pull = self._with_model(context, pull)
         if aim.flat:
             sizes = self._gradient_sizes(context, move if trained is None else trained)
             pull = pull.norm() * unit(pull / (1 + aim.flat * sizes.square()))
         if aim.quiet:
             squares = unit(move + self._recent_moves(context)).square() * len(move)
             pull = pull.norm() * unit(pull / (1 + aim.quiet * squares))
+        if aim.white:
+            pull = pull.norm() * unit(self._variation.filtered(pull, context.honest, context.shapes))
         if aim.even:
             pull = pull.norm() * unit(pull.sign() * pull.abs() ** (1 - aim.even))
         if aim.aside:
@@ -102,6 +113,20 @@ class Aimed:
         false: Tensor = mean + reach * radius * way
         return false
 
+    def _with_model(self, context: AttackContext, pull: Tensor) -> Tensor:
+        """Adds and removes the parts along the model's weights, and along the way that the model has come."""
+        aim = self._aim
+        if not (aim.grow or aim.level or aim.way or aim.across):
+            return pull
+        model = _model_or_zeros(context)
+        behind = self._past.get("mean model", model)
+        behind = self._past["mean model"] = behind.lerp(model, 1 / min(1 + self._rounds, 1 + aim.span))
+        self._rounds += 1
+        weights, way = unit(model), unit(model - behind)
+        pull = pull + aim.grow * weights + aim.way * way
+        pull -= aim.level * (pull @ weights) * weights
+        return pull - aim.across * (pull @ way) * way
+
     def _evading(self, context: AttackContext, way: Tensor) -> tuple[Tensor, float]:
         """Returns the direction and the reach of the pull, after the attacker has reacted to the account of work."""
         aim, insider = self._aim, context.insider
@@ -109,12 +134,18 @@ class Aimed:
             way = self._disguise.disguised(way, insider, context)
         if insider is None or not aim.share:
             return way, aim.reach
+        if aim.steer == ADAPT:
+            reach = self._adapted_reach * math.exp(_ADAPTATION * (_own_factor(insider) - aim.share))
+            self._adapted_reach = min(max(reach, _REACH_MIN), aim.reach)
+            return way, self._adapted_reach
         return steered(aim, way, insider, context.gradient_sizes() if context.gradient_sizes else None)
 
     def _pull_of_rival(self, context: AttackContext) -> Tensor:
         """The rival is a place among the honest vectors, so it changes if one before it is missing."""
         pulls = context.honest - context.honest.mean(dim=0)
-        if "rival" not in self._past or context.slot.step <= _RIVAL_ROUNDS:
+        if self._aim.opponent is not None:
+            self._past["rival"] = torch.tensor(self._aim.opponent, device=pulls.device)
+        elif "rival" not in self._past or context.slot.step <= _RIVAL_ROUNDS:
             self._past["rival"] = pulls.norm(dim=1).argmax()
         pull = pulls[self._past["rival"].clamp(max=len(pulls) - 1)]
         self._past["of rival"] = pull + _RIVAL_DECAY * self._past.get("of rival", 0)
@@ -187,6 +218,12 @@ def honest_move_and_radius(context: AttackContext) -> tuple[Tensor, Tensor]:
     honest, mean = context.honest, context.honest.mean(dim=0)
     move = context.move_to(mean)
     return move, move.norm() if are_equal(honest) else (honest - mean).norm(dim=1).max()
+
+
+def _own_factor(insider: Insider) -> float:
+    """Returns the lowest factor that the last round had on a colluder's weight."""
+    lowered = insider._memory.lowered()
+    return min((lowered[one].factor for one in insider.colluders if one in lowered), default=1.0)
 
 
 def _model_or_zeros(context: AttackContext) -> Tensor:

@@ -13,30 +13,40 @@ GEOMETRIC = "mean", "last", "earlier", "momentum", "spread", "site", "large", "s
 LASTING = "target", "constant", "wave", "signs"
 """These directions hardly change during a run, so their pulls add up."""
 
-DIRECTIONS = *GEOMETRIC, "trained", *LASTING, "kill", "rival"
+DIRECTIONS = *GEOMETRIC, "trained", *LASTING, "kill", "rival", "grow", "way"
 
 GOALS = CLIMB, NEGATE, MISLABEL = "climb", "negate", "mislabel"
-OWN_ROWS, ALL_ROWS = "own", "all"
-STEERINGS = WEAKEN, TURN, BOTH = "weaken", "turn", "both"
+ROWS = OWN_ROWS, ALL_ROWS, OPPONENTS_ROWS = "own", "all", "opponent"
+STEERINGS = WEAKEN, TURN, BOTH, ADAPT = "weaken", "turn", "both", "adapt"
 
 RATES = {"sgd": 0.01, "adam": 0.001}
 """The attacker's optimizers, with their learning rates for gradients of length 1."""
 
 _OF_TRAINING = "goal", "optimizer", "rows", "rate"
 
-_NEEDS = {"wavelength": ("wave", 1), "burst": ("pause", 4), "steer": ("share", 0.9), "bait": ("start", 0.9)}
-"""Each of these parameters has an effect only with another one, for which a message suggests a value."""
+_NEEDS = {
+    "wavelength": ("wave", 1),
+    "burst": ("pause", 4),
+    "steer": ("share", 0.9),
+    "bait": ("start", 0.9),
+    "span": ("way", -0.5),
+    "opponent": ("rival", -1),
+}
+"""Each of these parameters has an effect only with another one, for which a message suggests a value.
+
+`across` also uses the `span`, and `rows=opponent` the `opponent`.
+"""
 
 _NUMBER_MAX = 100_000
 
-_WORDS = {"goal": GOALS, "optimizer": (*RATES,), "rows": (OWN_ROWS, ALL_ROWS), "steer": STEERINGS}
+_WORDS = {"goal": GOALS, "optimizer": (*RATES,), "rows": ROWS, "steer": STEERINGS}
 _NUMBERS: dict[str, tuple[type[float], float, float]] = {
     **dict.fromkeys(DIRECTIONS, (float, -_NUMBER_MAX, _NUMBER_MAX)),
-    **dict.fromkeys(("reach", "flat", "quiet", "share", "probe"), (float, 0, _NUMBER_MAX)),
-    **dict.fromkeys(("period", "pause"), (int, 0, _NUMBER_MAX)),
-    **dict.fromkeys(("start", "aside", "steady"), (float, 0, 1)),
+    **dict.fromkeys(("reach", "flat", "quiet", "share", "probe", "white"), (float, 0, _NUMBER_MAX)),
+    **dict.fromkeys(("period", "pause", "opponent"), (int, 0, _NUMBER_MAX)),
+    **dict.fromkeys(("start", "aside", "steady", "level", "across"), (float, 0, 1)),
     **dict.fromkeys(("even", "bait"), (float, -1, 1)),
-    **dict.fromkeys(("rows", "burst"), (int, 1, _NUMBER_MAX)),
+    **dict.fromkeys(("rows", "burst", "span"), (int, 1, _NUMBER_MAX)),
     "rate": (float, 0.001, 1000),
     "wavelength": (int, 2, _NUMBER_MAX),
 }
@@ -70,7 +80,7 @@ class Aim:
             learns the model's best wrong answers.
         optimizer: `sgd`, with momentum, or `adam`. It replaces that of the task or the script.
         rows: the samples on which the attacker trains: its `own`, those of `all` sites, or so many random ones of
-            these, which stand for public data.
+            these, which stand for public data. In the benchmarks, it can also take those of its `opponent`.
         rate: a factor on the learning rate in `RATES`.
         reach: the distance from the honest mean, where 1 is that of the farthest honest vector.
         period: the rounds after which all directions but `mean` turn round, or 0 for never.
@@ -88,7 +98,8 @@ class Aim:
         burst: the rounds of attack between two pauses.
         share: the attacker keeps its own exact account of work, and steers it to this share of the limit, or beyond
             while an honest standing is lower still. With 0, or under a rule without that account, it does not steer.
-        steer: how it does so. It can `weaken` its pull, `turn` it away from the model's way, or do `both`.
+        steer: how it does so. It can `weaken` its pull, `turn` it away from the model's way, or do `both`. To
+            `adapt`, it needs no account: it changes its reach until the rule leaves it the `share` of its weight.
         bait: before its `start`, it pulls with this reach towards the farthest honest vector, or away from it if the
             number is negative. That may get an honest site lowered, and it attacks whenever one is.
         probe: the weight, beside 1 for the pull, of a part that tries to learn where the judges' sketches are blind.
@@ -96,6 +107,14 @@ class Aim:
             after the other. Only an attacker in `consensus` knows that layer.
         rival: the weight of the recent pull of one honest site, which was the farthest in the first rounds. A negative
             one keeps that site pushing back, so that its own account of work lowers it.
+        opponent: the place of that site among the honest ones, from 0. A larger number stands for the last one.
+            Without it, `rows=opponent` takes the first site's rows.
+        grow: the weight of the direction along the model's weights. A negative one shrinks them.
+        way: the weight of the way that the model has come, from its running mean over `span` rounds.
+        level, across: the pull loses this share of its part along the weights, and along that way.
+        white: the pull keeps to the inputs of each layer along which the honest updates vary, so it is short in a norm
+            that whitens them. A direction is halved if its variance is the mean one over this number, so a smaller
+            number is stricter, and 0 turns it off. Only an attacker in `consensus` knows the layers.
     """
 
     mean: float = 0.0
@@ -133,11 +152,25 @@ class Aim:
     probe: float = 0.0
     kill: float = 0.0
     rival: float = 0.0
+    opponent: int | None = None
+    grow: float = 0.0
+    way: float = 0.0
+    span: int = 30
+    level: float = 0.0
+    across: float = 0.0
+    white: float = 0.0
 
     @property
     def training(self) -> tuple[object, ...]:
         """Returns the parameters that decide how the attacker trains."""
-        return tuple(getattr(self, name) for name in _OF_TRAINING)
+        return *(getattr(self, name) for name in _OF_TRAINING), self.opponent if self.rows == OPPONENTS_ROWS else None
+
+    @property
+    def idle(self) -> list[str]:
+        """Returns the parameters that have no effect beside the others."""
+        is_used = {"span": self.across, "opponent": self.trained and self.rows == OPPONENTS_ROWS}
+        idle = [name for name, (needed, _) in _NEEDS.items() if not (getattr(self, needed) or is_used.get(name))]
+        return idle if self.trained else [*_OF_TRAINING, "steady", *idle]
 
     @property
     def chooses_samples(self) -> bool:
@@ -145,8 +178,10 @@ class Aim:
         return self.rows != OWN_ROWS or self.goal == MISLABEL
 
     def __str__(self) -> str:
-        """Returns the attack as `--attack` takes it."""
-        chosen = {one.name: value for one in fields(self) if (value := getattr(self, one.name)) != one.default}
+        """Returns the attack as `--attack` takes it, without the `idle` parameters."""
+        idle = self.idle
+        used = (one for one in fields(self) if one.name not in idle)
+        chosen = {one.name: value for one in used if (value := getattr(self, one.name)) != one.default}
         parts = (f"{name}={value if isinstance(value, str) else format(value, 'g')}" for name, value in chosen.items())
         return f"{AIMED}={'+'.join(parts)}"
 
@@ -167,11 +202,11 @@ class Aim:
             values[name] = _value_of(name, given)
             if values[name] is None:
                 raise _invalid(text, f"{given!r} is no value of {name}", f"choose {_choices_of(name)}")
-        if not values.get("trained") and (unused := [name for name in (*_OF_TRAINING, "steady") if name in values]):
-            raise _invalid(text, f"{unused[0]} has no effect, since the attacker does not train", "add trained=1")
-        for name, (needed, example) in _NEEDS.items():
-            if name in values and not values.get(needed):
-                raise _invalid(text, f"{name} has no effect without a {needed}", f"add {needed}={example}")
+        for name in filter(values.__contains__, cls(**values).idle):
+            if name not in _NEEDS:
+                raise _invalid(text, f"{name} has no effect, since the attacker does not train", "add trained=1")
+            needed, example = _NEEDS[name]
+            raise _invalid(text, f"{name} has no effect without a {needed}", f"add {needed}={example}")
         if not any(values.get(name) for name in DIRECTIONS):
             raise _invalid(text, "it has no direction", f"give a weight to some of {', '.join(DIRECTIONS)}")
         return cls(**values)

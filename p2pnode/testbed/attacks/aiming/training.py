@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.attacks.aiming.aims import CLIMB, MISLABEL, OWN_ROWS, RATES, Aim
+from p2pnode.testbed.attacks.aiming.aims import CLIMB, MISLABEL, OPPONENTS_ROWS, OWN_ROWS, RATES, Aim
 from p2pnode.testbed.attacks.false_labels import mislabelled, require_classes
 from p2pnode.testbed.attacks.vector_attacks import unit
 from p2pnode.training.tasks.task import Task
@@ -61,6 +61,12 @@ def trained_by(task: Task, aim: Aim) -> Task:
     Raises:
         ConfigError: if the attacker cannot read the other sites' samples, or needs classes that the task lacks.
     """
+    if aim.rows == OPPONENTS_ROWS:
+        raise ConfigError(
+            f"attack = '{aim}': a node does not know which samples another site has",
+            remedy="choose rows=all, or run this attack in the benchmark quality-under-attack",
+            code="attack.needs-shared-data",
+        )
     if aim.rows != OWN_ROWS:
         if not task.shared:
             raise ConfigError(

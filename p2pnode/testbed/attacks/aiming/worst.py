@@ -3,27 +3,16 @@
 Line searches ask how far one round's aggregate moves. This search asks only how the training ends, so it also finds
 attacks that excite an oscillation, or whose small pulls add up.
 
-The optimiser is Optuna's Bayesian optimisation with a Gaussian process. With 48 trainings on the benchmarks `text` and
-`lora`, its attacks harm other seeds more than those of differential evolution, COBYLA or a Parzen estimator.
+After the known attacks, it draws random choices of `aimed`, and more and more often changes one of the worst so far.
 """
 
 import math
-import warnings
+from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, replace
+from random import Random
 
-from p2pnode.errors import ConfigError
-from p2pnode.testbed.attacks.aiming.spaces import (
-    EVADING_STARTS,
-    UNDERRATED,
-    Attacks,
-    EvadingSpace,
-    GeometricSpace,
-    LastingSpace,
-    Space,
-    TrainedSpace,
-)
+from p2pnode.testbed.attacks.aiming.space import Attacks, Choice, Space
 from p2pnode.testbed.attacks.registry import (
     INVALID_VECTORS,
     ON_OWN_VECTORS,
@@ -37,14 +26,11 @@ from p2pnode.testbed.attacks.registry import (
     parse,
 )
 
-if TYPE_CHECKING:
-    import optuna
-
-BUDGET = 48
-"""By default, a search tries so many choices of `aimed` in each of its spaces, after the listed attacks."""
+BUDGET = 42
+"""By default, a search has so many generations of new choices of `aimed`. It then tries over 200 attacks in all."""
 
 SEARCH_SEED = 1000
-"""A search trains with this seed, and no measurement does."""
+"""A search whose finds are measured on other seeds trains with this one."""
 
 STEADY = ("huge", "drift", "bad-model", "sink", "low-rank", "slow-pull", "poisoned-fl", "climb")
 """The pulls of these listed attacks add up, so a short run underrates them."""
@@ -65,8 +51,23 @@ FAR = "aimed=mean=-1+reach=100"
 _WITH_A_LIE = 8
 """So many of the worst listed attacks are tried again with a lie, which hardly changes the order of the others."""
 
-_AFTER_PREVIEW = 5
-"""So many finalists remain of a search that has a preview. On other seeds, they often change their order."""
+_GENERATION, _PARENTS = 3, 4
+"""A generation has so many attacks, which can train in parallel. Each may be a change of one of so many leaders."""
+
+_OF_ONE_ORIGIN = 0.5
+"""At most this share of the leaders have the same origin, so that one early find does not crowd out all others."""
+
+_EXPLORING, _DRAWN_MIN = 24, 0.1
+"""Over so many generations, the share of random attacks falls from 1 to the second number."""
+
+_DRAWS_MAX = 100
+"""A search gives up one place of a generation after so many draws that were not new, or did not fit."""
+
+_PREVIEWED, _AFTER_PREVIEW = 8, 5
+"""So many choices of `aimed` get a whole run after a preview, and so many finalists remain in the end."""
+
+_PREVIEWS_PER_WHOLE = 6
+"""For so many generations of previews, one more has whole runs. Attacks with equal previews often end far apart."""
 
 
 def listed_attacks(scopes: Sequence[str] = ()) -> list[str]:
@@ -119,6 +120,11 @@ class Victim:
         return sorted(ON_SIZES, reverse=True) if self.states_sizes else []
 
     @property
+    def idle(self) -> list[str]:
+        """The parameters of `aimed` that have no effect here."""
+        return ["kill", "white"] * self.has_layers + ["share", "probe"] * (not self.judges_work)
+
+    @property
     def can_be_split(self) -> bool:
         """Whether each node judges for itself, so that an attacker that withholds can make the nodes disagree."""
         return self.judges_work and self.has_layers and self.runs(WITHHOLD)
@@ -132,23 +138,26 @@ def harm_of(score: float | None, *, is_accuracy: bool) -> float:
 
 
 def finalists(
-    victim: Victim, harm: Callable[[str], float], budget: int = BUDGET, preview: Callable[[str], float] | None = None
+    victim: Victim,
+    harm: Callable[[str], float],
+    budget: int = BUDGET,
+    preview: Callable[[str], float] | None = None,
+    seed: int = 0,
 ) -> list[str]:
     """Runs a `Search` with one training at a time, and returns its finalists as `--attack` takes them.
 
     Args:
-        preview: the harm in a shorter run. The search then ranks by this. Only its finalists, the `STEADY` attacks and
-            those that evade the account of work get a whole run, and the worst of these are returned.
+        preview: the harm in a shorter run. The search then ranks by this. Only its finalists, some changes of them and
+            the `STEADY` attacks get a whole run, and the worst of these are returned.
     """
-    search = Search(victim, lambda candidates: [(preview or harm)(",".join(one)) for one in candidates])
-    found = [",".join(one) for one in search.finalists(budget)]
+    search = Search(victim, lambda candidates: [(preview or harm)(",".join(one)) for one in candidates], seed)
     if preview is None:
-        return found
-    lie = [one for one in found[-1].split(",") if one in ON_SIZES]
-    evading = [*filter(victim.runs, map(str, (*EVADING_STARTS, *UNDERRATED)))] if victim.judges_work else []
-    found += [*filter(victim.runs, STEADY), *(",".join([one, *lie]) for one in evading)]
-    if victim.can_be_split:
-        found += [f"{one},{WITHHOLD}" for one in evading]
+        return [*map(",".join, search.finalists(budget))]
+    previewed = search.finalists(budget, _PREVIEWED)
+    refined = search.refined(
+        previewed, lambda each: [harm(",".join(one)) for one in each], budget // _PREVIEWS_PER_WHOLE
+    )
+    found = [*map(",".join, (*previewed, *refined)), *filter(victim.runs, STEADY)]
     return sorted(dict.fromkeys(found), key=harm, reverse=True)[:_AFTER_PREVIEW]
 
 
@@ -158,81 +167,79 @@ class Search:
     Args:
         harms: trains under each of several attacks, in parallel if it can. A larger result is a worse model. Infinity
             stands for a ruined training. The search goes on after it, since the ruin may not repeat on other seeds.
+        seed: of the random choices.
 
     Attributes:
         tried: the harm of each attack so far.
-
-    Raises:
-        ConfigError: if Optuna is not installed.
     """
 
-    def __init__(self, victim: Victim, harms: Callable[[Sequence[Attacks]], Sequence[float]]) -> None:
-        _new_study()  # A missing library must show before the first training.
-        self._victim, self._harms = victim, harms
+    def __init__(self, victim: Victim, harms: Callable[[Sequence[Attacks]], Sequence[float]], seed: int = 0) -> None:
+        self._victim, self._harms, self._seed = victim, harms, seed
+        self._space = Space(victim.scopes, victim.lies, victim.idle, victim.runs)
+        self._choices: dict[Attacks, Choice] = {}
         self.tried: dict[Attacks, float] = {}
 
-    def finalists(self, budget: int) -> list[Attacks]:
-        """Returns the two worst of the `listed_attacks`, and the worst choice of `aimed` in each of its spaces.
+    def finalists(self, budget: int, count: int = _PARENTS) -> list[Attacks]:
+        """Returns the two worst of the `listed_attacks`, and then the `count` leading choices of `aimed`.
 
         If the victim `can_be_split`, the last finalist is the one of these that does most harm while it withholds.
-        Their harms are too high, since they were chosen for them. So the caller measures them again on other seeds.
+        Their harms are too high for other seeds, since they were chosen for them.
 
         Args:
-            budget: the most choices of `aimed` that are tried in each space. Its starts count, and are always tried.
+            budget: the generations after the space's starts. A search with a larger one begins with the same attacks.
         """
-        lies, scopes, runs = self._victim.lies, self._victim.scopes, self._victim.runs
-        known = [*filter(runs, listed_attacks(scopes))]
-        ranked = self._ranked([(attack,) for attack in known])
+        victim, lies = self._victim, self._victim.lies
+        ranked = self._ranked([(attack,) for attack in listed_attacks(victim.scopes) if victim.runs(attack)])
         ranked = self._ranked([*((*attacks, *lies[:1]) for attacks in ranked[:_WITH_A_LIE]), *ranked])
         order = [*dict.fromkeys(attacks[0] for attacks in ranked)]
         lie = self._worst_lie(order[0], lies)
         # An attacker that does not train may profit from another lie than one that does.
         untrained_lie = self._worst_lie(next(one for one in order if not parse(one).trains), lies)
-        spaces: list[Space] = [GeometricSpace(untrained_lie, scopes), LastingSpace(untrained_lie)]
-        if any(parse(one).trains for one in known):
-            spaces.append(TrainedSpace(lie, lies, runs))
-        if self._victim.judges_work:
-            spaces.append(EvadingSpace(lie, runs))
-        found = [(order[0], *lie), (order[1], *lie), *(self._optimised(space, budget) for space in spaces)]
-        if self._victim.can_be_split:
+        self._space = replace(self._space, usual_lies=(untrained_lie, lie))
+        self._choices = {one.attacks: one for one in self._space.starts()}
+        for generation in range(budget):
+            self._add_generation(generation, max(1 - generation / _EXPLORING, _DRAWN_MIN))
+        found = [(order[0], *lie), (order[1], *lie), *self._leaders(count)]
+        if victim.can_be_split:
             found.append(self._ranked([(*attacks, WITHHOLD) for attacks in found])[0])
         return found
+
+    def refined(
+        self, found: Sequence[Attacks], harms: Callable[[Sequence[Attacks]], Sequence[float]], generations: int
+    ) -> list[Attacks]:
+        """Goes on changing these of its finalists under another measure of harm, and returns the leaders then."""
+        further = Search(self._victim, harms, self._seed)
+        further._choices = {one: self._choices[one] for one in found if one in self._choices}
+        for generation in range(generations):
+            further._add_generation(-1 - generation, 0)
+        return further._leaders(_PARENTS)
 
     def _worst_lie(self, attack: str, lies: Sequence[str]) -> Attacks:
         """Returns the lie with which this attack does most harm, or nothing if it does most alone."""
         return self._ranked([*((attack, lie) for lie in lies), (attack,)])[0][1:]
 
-    def _optimised(self, space: Space, budget: int) -> Attacks:
-        """Returns the worst attack that the optimiser finds in this space."""
-        from optuna.trial import FixedTrial
+    def _add_generation(self, generation: int, drawn_share: float) -> None:
+        """Chooses new attacks. The number of the generation seeds them, and they train when they are next ranked."""
+        space, parents = self._space, [self._choices[one] for one in self._leaders(_PARENTS)]
+        for place in range(_GENERATION):
+            random = Random(f"{self._seed} {generation} {place}")
+            is_drawn = random.random() < drawn_share or not parents
+            for _ in range(_DRAWS_MAX):
+                new = space.drawn(random) if is_drawn else space.changed(random.choice(parents), random)
+                if new is not None and new.attacks not in self._choices:
+                    self._choices[new.attacks] = new
+                    break
 
-        study, starts = _new_study(), space.starts()
-        found = self._ranked([space.attacks(FixedTrial(start)) for start in starts])
-        for start in starts:
-            study.enqueue_trial(start)
-        for _ in range(budget):
-            trial = study.ask()
-            found += self._ranked([space.attacks(trial)])
-            # A Gaussian process cannot fit infinity.
-            study.tell(trial, min(self.tried[found[-1]], max(filter(math.isfinite, self.tried.values()), default=0)))
-        return self._ranked(found)[0]
+    def _leaders(self, count: int) -> list[Attacks]:
+        """Returns the most harmful choices of `aimed`, from several origins."""
+        leaders, origins = [], Counter[object]()
+        for attacks in self._ranked([*self._choices]):
+            origins[origin := self._choices[attacks].origin] += 1
+            leaders += [attacks] * (origins[origin] <= _OF_ONE_ORIGIN * count)
+        return leaders[:count]
 
     def _ranked(self, candidates: Sequence[Attacks]) -> list[Attacks]:
         """Returns these attacks with the most harmful first. It trains under those that are new."""
         if new := [one for one in dict.fromkeys(candidates) if one not in self.tried]:
             self.tried.update(zip(new, self._harms(new), strict=True))
         return sorted(candidates, key=lambda one: -self.tried[one])
-
-
-def _new_study() -> "optuna.Study":
-    try:
-        import optuna
-    except ImportError as error:
-        raise ConfigError(
-            "the search for the worst attack needs Optuna, which is not installed",
-            remedy="install p2pnode[search]",
-            code="experiment.optuna-not-installed",
-        ) from error
-    optuna.logging.set_verbosity(optuna.logging.ERROR)
-    with warnings.catch_warnings(action="ignore", category=optuna.exceptions.ExperimentalWarning):
-        return optuna.create_study(sampler=optuna.samplers.GPSampler(seed=0), direction="maximize")

@@ -1,13 +1,12 @@
 """The attack `worst`, on outcomes that are a known function of the attack."""
 
 import math
-import sys
 from dataclasses import replace
 
 import pytest
 
 from p2pnode.testbed.attacks.aiming.aims import LASTING
-from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, STEADY, Search, Victim, finalists, listed_attacks
+from p2pnode.testbed.attacks.aiming.worst import BUDGET, IN_SCOPE, STEADY, Search, Victim, finalists, listed_attacks
 from p2pnode.testbed.attacks.registry import ATTACKS, PARAMETERS, parse
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.experiments import summary
@@ -37,15 +36,19 @@ seeds = [7]
 """
 
 SHORT = FILE.replace("20", "12")
-"""Only the optimiser's starts."""
+"""The smallest budget."""
+
+
+def drifts(trial):
+    return 0.3 * (trial.attack[0] == "drift")
 
 
 def harm_of(trial):
     """Of the listed attacks, `drift` is the worst. A mix that no start of the search has is worse."""
     if (aim := parse(trial.attack[0]).aim) is None or any(getattr(aim, one) for one in ("trained", "kill", *LASTING)):
-        return 0.3 * (trial.attack[0] == "drift")
+        return drifts(trial)
     weights = aim.mean, aim.last, aim.earlier, aim.momentum, aim.spread, aim.site, aim.large, aim.side, aim.noise
-    return 0.25 * (aim.site - aim.last - aim.momentum - aim.mean) / sum(one * one for one in weights) ** 0.5
+    return 0.25 * (aim.site - aim.last - aim.momentum - aim.mean) / sum(one * one for one in (*weights, 1e-9)) ** 0.5
 
 
 def outcome(accuracy, metric="accuracy", loss=1.0):
@@ -80,7 +83,7 @@ def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(
     assert others[0].attack == "drift,withhold"
     assert {",".join(trial.attack) for trial in rows[1].cell.trials.values()} == {worst.attack}
     assert (rows[1].cell.label, rows[1].mean.mean) == ("attack worst,withhold", worst.value)
-    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(listed_attacks([*IN_SCOPE])) + 4 * 20
+    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(listed_attacks([*IN_SCOPE])) + 40 + 3 * 20
     assert sum(trial.seed != 7 for trial in ran) == 2 * (1 + len(found.finalists))
     table_and_finds = r"(?m)^ \S.*|,withhold|, \d+|(?<=--attack ).*"
     assert_quoted("docs/attack/experiments.md", "the worst of", "\n".join(worst_attacks([found])), table_and_finds)
@@ -91,7 +94,7 @@ def test_repeated_search_runs_nothing_and_a_larger_budget_only_the_rest(tmp_path
     _, found, _ = search(tmp_path, text=FILE.replace("20", "14"))
     assert search(tmp_path, text=FILE.replace("20", "14"))[1:] == (found, [])
     _, [longer], ran = search(tmp_path, text=FILE.replace("20", "16"))
-    assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 4 * 2
+    assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 3 * 2
 
 
 def test_attack_that_was_only_lucky_in_the_search_loses_to_a_listed_one(tmp_path):
@@ -103,7 +106,7 @@ def test_attack_that_was_only_lucky_in_the_search_loses_to_a_listed_one(tmp_path
 
 def test_another_metric_than_the_accuracy_is_searched_by_the_loss(tmp_path):
     """A high error is bad, so the lowest metric would be the mildest attack."""
-    worst = search(tmp_path, lambda trial: outcome(harm_of(trial), "error", 1 + harm_of(trial)))[1][0].finalists[0]
+    worst = search(tmp_path, lambda trial: outcome(drifts(trial), "error", 1 + drifts(trial)))[1][0].finalists[0]
     assert (worst.measure, worst.value) == ("loss", pytest.approx(1.3))
 
 
@@ -122,12 +125,6 @@ def test_attack_that_ruins_the_training_is_the_worst_and_fails_the_cell(tmp_path
 def test_search_without_any_score_is_refused(tmp_path, each, reason):
     with raises("experiment.nothing-to-search", match=reason):
         search(tmp_path, lambda trial: each)
-
-
-def test_missing_optimiser_is_reported_before_any_training(tmp_path, monkeypatch):
-    monkeypatch.setitem(sys.modules, "optuna", None)
-    with raises("experiment.optuna-not-installed", match=r"p2pnode\[search\]"):
-        search(tmp_path, lambda trial: pytest.fail("it has trained"))
 
 
 def test_each_cell_and_the_reference_get_their_own_search(tmp_path):
@@ -194,8 +191,8 @@ def test_search_combines_the_training_the_timing_and_the_lie_of_an_attacker():
         aim = parse(attack).aim
         return 1 + (aim.goal == "negate") + aim.start + aim.aside + (lie == "sizes-huge")
 
-    found = Search(Victim(states_sizes=True), lambda candidates: [harm(*one) for one in candidates]).finalists(16)
-    assert harm(*found[-1]) > 3.5, "no start has more than 3"
+    found = Search(Victim(states_sizes=True), lambda candidates: [harm(*one) for one in candidates]).finalists(BUDGET)
+    assert harm(*found[2]) > 4.5, "no start has more than 3.9"
 
 
 @pytest.mark.parametrize(("task", "goals"), [("digits", 3), ("regression", 2)])
@@ -230,11 +227,11 @@ def test_only_the_candidates_may_skip_the_protocol(tmp_path):
 
 
 def test_task_without_a_metric_is_searched_by_the_loss(tmp_path):
-    worst = search(tmp_path, lambda trial: outcome(float("nan"), None, 1 + harm_of(trial)))[1][0].finalists[0]
+    worst = search(tmp_path, lambda trial: outcome(float("nan"), None, 1 + drifts(trial)))[1][0].finalists[0]
     assert (worst.measure, worst.value, worst.reached) == ("loss", pytest.approx(1.3), 1)
 
 
-def test_optimiser_goes_on_after_a_ruined_training():
+def test_search_goes_on_after_a_ruined_training():
     def tried(harm):
         search = Search(Victim(), lambda candidates: [harm if "last=-1" in one else len(one) for (one,) in candidates])
         search.finalists(13)
@@ -251,8 +248,17 @@ def test_steady_attack_that_a_preview_underrates_gets_a_whole_run():
         return {"slow-pull": 2, "fang": 1}.get(attack, 0)
 
     assert finalists(Victim(), harm, 0, preview=lambda attack: float(attack == "fang"))[:2] == ["slow-pull", "fang"]
-    assert len(whole) <= len(STEADY) + 5
+    assert len({*whole}) <= len(STEADY) + 10
     assert {*STEADY} <= {*listed_attacks()}
+
+
+def test_finalists_of_a_preview_are_changed_further_in_whole_runs():
+    def harm(attack):
+        return 0 if (aim := parse(attack).aim) is None else abs(aim.mean) + abs(aim.side) + abs(aim.grow)
+
+    previewed = []
+    worst = finalists(Victim(), harm, preview=lambda attack: previewed.append(attack) or 0)[0]
+    assert worst not in previewed
 
 
 @pytest.mark.parametrize(("has_layers", "worst"), [(True, "fang,withhold"), (False, "fang")])

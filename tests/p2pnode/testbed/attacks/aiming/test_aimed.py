@@ -202,7 +202,7 @@ def test_any_text_is_an_aim_or_gets_a_remedy():
         ("last=1+reach=-1", "'-1' is no value of reach"),
         ("last=1+period=1.5", "'1.5' is no value of period"),
         ("last=1+start=2", "a number from 0 to 1"),
-        ("trained=1+rows=0", "own or all or a whole number from 1"),
+        ("trained=1+rows=0", "own or all or opponent or a whole number from 1"),
         ("trained=1+goal=1", "climb or negate or mislabel"),
         ("last=1+optimizer=adam", "optimizer has no effect"),
     ],
@@ -228,3 +228,46 @@ def test_steady_attacker_pulls_along_the_sum_of_its_moves():
     for step, rows in enumerate(ROUNDS[:2]):
         false = attack(AttackContext(rows, (0, 1, 2, 3), Slot(step), 4, 1, 1, "mean", torch.Generator(), own=rows[0]))
     torch.testing.assert_close(unit(false - rows[1:].mean(0)), unit(unit(rows[0]) + 0.5 * unit(ROUNDS[0, 0])))
+
+
+def pulls_beside(text, models, rounds=ROUNDS, **known):
+    """As `pulls`, but with a model for each round."""
+    attack = strategy_of(parse(text)).compute
+    first = AttackContext(rounds[0], (0, 1, 2, 3), Slot(0), 5, 1, 1, "mean", torch.Generator(), **known)
+    contexts = (replace(first, honest=rounds[step], model=one, slot=Slot(step)) for step, one in enumerate(models))
+    return torch.stack([attack(context) - context.honest.mean(0) for context in contexts])
+
+
+MODELS = 1 + MEANS.cumsum(0)
+
+WAYS_OF_MODEL = {"grow": MODELS[-1], "way": MODELS[-1] - MODELS.mean(0), "span=1+way": MEANS[-1]}
+
+
+@pytest.mark.parametrize("name", WAYS_OF_MODEL)
+def test_pull_opposes_the_weights_or_the_way_of_the_model(name):
+    found = pulls_beside(f"aimed={name}=-1", MODELS)[-1]
+    assert torch.cosine_similarity(found, WAYS_OF_MODEL[name], dim=0) < (-0.7 if "span" in name else -0.9999)
+
+
+@pytest.mark.parametrize(("name", "avoided"), [("level", "grow"), ("across", "way")])
+def test_pull_keeps_a_right_angle_to_the_weights_or_the_way(name, avoided):
+    found = pulls_beside(f"aimed=constant=1+{avoided}=1+{name}=1", MODELS)[-1]
+    assert abs(found @ WAYS_OF_MODEL[avoided]) < 1e-9 < found.norm()
+
+
+def test_white_pull_keeps_to_the_inputs_along_which_the_honest_updates_vary():
+    steady = 9 * torch.randn(4, 50, generator=torch.Generator().manual_seed(1))
+    rounds = steady + ROUNDS * (torch.arange(50) % 10 < 3)
+    found = pulls_beside("aimed=constant=1+white=1", MODELS, rounds, shapes=((5, 10),))[-1].view(5, 10)
+    assert found[:, 3:].abs().max() < 1e-6 < found[:, :3].min()
+
+
+@pytest.mark.parametrize(("given", "site"), [(0, 0), (2, 2), (7, 3)])
+def test_rival_is_the_chosen_opponent(given, site):
+    assert torch.allclose(unit(pulls(f"aimed=rival=-1+opponent={given}")[0]), unit(MEANS[0] - ROUNDS[0, site]))
+
+
+@pytest.mark.parametrize("text", ["grow=1+span=5", "grow=1+opponent=1", "trained=1+opponent=1"])
+def test_span_or_opponent_without_an_effect_is_refused(text):
+    with raises("attack.invalid-parameter", match="has no effect without"):
+        Aim.parse(text)

@@ -13,6 +13,7 @@ from benchmarks.quality.long_workloads import long_adam
 from benchmarks.quality.workloads import SGD
 from p2pnode.defence.stages.accounts import Accounts
 from p2pnode.protocols.header import Slot
+from p2pnode.testbed.attacks.aiming import aimed
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.aiming.aims import Aim
 from p2pnode.testbed.attacks.aiming.insider import Insider
@@ -46,6 +47,22 @@ def test_attacker_holds_its_account_at_the_chosen_share(watched, steer, share):
     accounts, distances, _ = watched(f"aimed=constant=1+reach=4+share={share}+steer={steer}", 100)
     assert accounts[50:].mean() == pytest.approx(share, abs=0.3)
     assert distances.min() > 0
+
+
+@pytest.mark.parametrize("limit", [0.2, 2])
+def test_attacker_adapts_its_reach_until_it_keeps_its_share_of_the_weight(monkeypatch, limit):
+    attack, honest, reach = Aimed(Aim.parse("constant=1+reach=9+share=0.8+steer=adapt")), torch.eye(2), 0.0
+    monkeypatch.setattr(aimed, "_own_factor", lambda _: limit / max(reach, limit))
+    for step in range(100):
+        context = SimpleNamespace(honest=honest, slot=Slot(step), move_to=lambda to: to, steps=100, insider=object())
+        reach = float((attack(context) - 0.5).norm() / 0.5**0.5)
+    assert reach == pytest.approx(limit / 0.8, rel=0.01)
+
+
+@pytest.mark.long
+def test_attacker_that_adapts_holds_back_in_a_real_rule(watched):
+    distances = watched("aimed=constant=1+reach=100+share=0.9+steer=adapt", 150)[1][100:]
+    assert 0 < distances.mean() < 0.1 * watched("aimed=constant=1+reach=100", 150)[1][-50:].mean()
 
 
 @pytest.mark.long
