@@ -194,7 +194,8 @@ def test_ruined_run_is_the_worst_case_and_hides_no_other(trimmed_row, scripted, 
     scores = {"alone": 0.4, "pooled": 0.9, "default huge": math.nan, "default sink": 0.5, "undefended huge": 0.1}
     scripted(lambda grid, name, seed: scores.get(name, 0.8) if grid.rounds == 2 else 0.8)
     trimmed_row("--columns=absent", f"--results={tmp_path}/runs")
-    trimmed_row("--columns=default,absent,undefended", "--budget=12", "--search-rounds=1", f"--results={tmp_path}/runs")
+    files = f"--results={tmp_path}/runs", f"--previews={tmp_path}/previews"
+    trimmed_row("--columns=default,absent,undefended", "--budget=12", "--search-rounds=1", *files)
     command = f"worst-cases --json --worst=3 --results={tmp_path}/runs"
     rows = [*map(json.loads, CliRunner().invoke(app, f"{command} --seed=2").stdout.splitlines())]
     shares = [(row["run"], round(row["gap_closed"])) for row in rows]

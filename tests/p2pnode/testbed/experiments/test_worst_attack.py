@@ -79,8 +79,9 @@ def search(folder, outcome_of=lambda trial: outcome(0.9 - harm_of(trial)), text=
 def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(tmp_path):
     rows, [found], ran = search(tmp_path, text=FILE)
     worst, *others = found.finalists
-    assert worst.value < 0.57 < others[0].value == pytest.approx(0.6)
-    assert others[0].attack == "drift,withhold"
+    listed = next(one for one in others if not one.attack.startswith("aimed"))
+    assert worst.value < 0.57 < listed.value == pytest.approx(0.6)
+    assert listed.attack == "drift,withhold"
     assert {",".join(trial.attack) for trial in rows[1].cell.trials.values()} == {worst.attack}
     assert (rows[1].cell.label, rows[1].mean.mean) == ("attack worst,withhold", worst.value)
     assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(listed_attacks([*IN_SCOPE])) + 40 + 3 * 20
