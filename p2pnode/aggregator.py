@@ -1,5 +1,6 @@
 """Offers the defence of `consensus` to other programs, on plain tensors and without a node."""
 
+import math
 from collections.abc import Sequence
 from statistics import mode
 
@@ -11,7 +12,8 @@ from p2pnode.aggregation.gradient_sizes import Codes, Statements
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.defence.common_model import CommonModel
-from p2pnode.defence.stages.work import Judge
+from p2pnode.defence.stages.fold import Fold
+from p2pnode.defence.stages.judge import Judge
 from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee, honest_majority_quorum
@@ -27,27 +29,32 @@ class Aggregator:
     """The default rule of `consensus`, with its memory and its outer step. Call one object once in each round.
 
     It runs a node's own code, in float32 on the CPU. All members weigh alike, and send their updates uncompressed.
-    Gradient weighting is not included. One judge keeps the account of work for all members, and the secret of its
-    sketches follows from torch's seed. A refused call changes nothing.
+    Gradient weighting is not included. Each member has an honest judge, whose secret follows from torch's seed. A
+    refused call changes nothing.
 
     Args:
         f: the number of members that may be Byzantine.
-        rounds: the length of the run. The outer learning rate falls in its second half, and its last round has a limit.
+        rounds: the length of the run. The outer learning rate falls in its second half, and the rounds at its ends have
+            a limit.
         local_steps: the optimizer steps in an update. With fewer than five, there is no outer momentum, so the rule
-            also takes gradients. It then lacks the accounts of the setback and the winning.
+            also takes gradients.
+        shapes: those of the tensors that make up an update, in their order. Without them, the judges see no layers, and
+            an attacker can do much more harm.
 
     Attributes:
         shares: each member's weight in the last aggregate, where 1 is its weight in a plain mean.
     """
 
-    def __init__(self, f: int, rounds: int, *, local_steps: int = 10) -> None:
+    def __init__(
+        self, f: int, rounds: int, *, local_steps: int = 10, shapes: Sequence[Sequence[int]] | None = None
+    ) -> None:
         for name, value, least in (("f", f, 0), ("rounds", rounds, 1), ("local_steps", local_steps, 1)):
             if not isinstance(value, int) or value < least:
                 raise ConfigError(f"{name} = {value!r}", remedy=f"give an int of {least} or more", code="rule.bad-call")
         settings = RecipeSettings(name="consensus", codec="float32", local_steps=local_steps)
         self._recipe = settings.for_new_network().recipe(Committee(1, 0))  # Only the protocol needs n ≥ 3f+1.
         self._training = Training(steps=rounds, local_batch=1, momentum=_SITES_MOMENTUM, lr=1.0)
-        self._f, self._step = f, 0
+        self._f, self._step, self._shapes = f, 0, shapes
         self._common: CommonModel | None = None
         self.shares: list[float] = []
 
@@ -63,17 +70,20 @@ class Aggregator:
 
         `updates` has each member's flat change of the model, always in the same order. One that is None or not finite
         is left out. Under Adam, pass each member's `exp_avg_sq` of each tensor as `second_moments`, or None for a
-        member that states none. Without them, the rule lacks the norm of the gradient sizes and the account of the
-        winning, and treats the sites as if they trained by SGD.
+        member that states none. Without them, the rule lacks the norm of the gradient sizes, and treats the sites
+        as if they trained by SGD.
         """
         present = {PeerId(at): _flat(f"update {at}", one) for at, one in enumerate(updates) if one is not None}
         self._require_round(len(updates), len(present))
         if (common := self._common) is None:
             length = mode(map(len, present.values()))
             common = first_model(np.zeros(length, np.float32), self._recipe, self._training, self._f)
+            shapes = [(length,)] if self._shapes is None else self._shapes
+            if (weights := sum(map(math.prod, shapes))) != length:
+                raise ShapeMismatch(f"the shapes have {weights} weights, but the updates have {length}")
             if common.needs_opinions:
-                secret = str(torch.initial_seed()).encode()
-                common.judges.append(Judge(length, [*map(str, range(len(updates)))], secret))
+                fold, names = Fold(shapes, str(torch.initial_seed()).encode()), [*map(str, range(len(updates)))]
+                common.judges += (Judge(fold, names, PeerId(member)) for member in range(len(updates)))
         form = common.format
         sent = {at: form.encode(_array(f"update {at}", one, form.length), Claim()) for at, one in present.items()}
         valid = {member: payload for member, payload in sent.items() if form.is_valid(payload)}
@@ -84,7 +94,7 @@ class Aggregator:
         common.vector[:] = 0 if model is None else _array("model", model, form.length)
         if not np.isfinite(common.vector).all():
             raise NonFinite("the model has NaN or infinity")
-        opinions = {member: judge.opinions() for judge in common.judges for member in valid}
+        opinions = {member: common.judges[member].opinions() for member in valid} if common.judges else None
         counted = common.advance(self._step, valid, stated, opinions)
         self._common, self._step, self.shares = common, self._step + 1, [0.0] * len(updates)
         for member, contribution in counted.items():

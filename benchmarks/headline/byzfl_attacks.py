@@ -112,7 +112,10 @@ def train(work: Workload, rule_name: str, attack: str, seed: int) -> Result:
     honest = _sites(work, seed)
     # In ByzFL, this attacker sends the mean of what the honest sites would send with flipped labels.
     seen = _sites(with_flipped_labels(work), seed) if attack == LABEL_FLIPPING else honest
-    rule: Rule = p2pnode.Aggregator(F, rounds, local_steps=LOCAL_STEPS) if rule_name == OURS else _plain_mean
+    shapes = [one.shape for one in honest.exchanged]
+    rule: Rule = (
+        p2pnode.Aggregator(F, rounds, local_steps=LOCAL_STEPS, shapes=shapes) if rule_name == OURS else _plain_mean
+    )
     model = nn.utils.parameters_to_vector(honest.exchanged).detach().clone()
     try:
         for step in range(rounds):

@@ -4,6 +4,7 @@ It runs the node's own code without links and disk. The numbers of threads take 
 and the median of each counts. All rounds are middle ones, with the outer momentum.
 """
 
+import math
 import statistics
 import time
 from collections import defaultdict
@@ -22,7 +23,8 @@ from p2pnode.arrays.vectors import digest_of_parts
 from p2pnode.config.consensus import CODECS
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
-from p2pnode.defence.stages.work import Judge
+from p2pnode.defence.stages.fold import Fold
+from p2pnode.defence.stages.judge import Judge
 from p2pnode.errors import ConfigError
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
@@ -34,7 +36,7 @@ PARAMETERS, QUICK_PARAMETERS = 100_000_000, 2_200_000
 ROUNDS, QUICK_ROUNDS = 9, 1
 ALL = "all"
 
-_LAYER = 4_000_000
+_LAYER, _WIDTH = 4_000_000, 2000
 _DRIFT = 1e-3
 
 
@@ -68,7 +70,8 @@ class Site:
         self._common = first_model(self._random.standard_normal(length, np.float32), recipe, training, f)
         self._layers = [part.clone() for part in torch.split(torch.from_numpy(self._common.vector), _LAYER)]
         self._residual, self._transfers, self._step = np.zeros(length, np.float32), Transfers(), 0
-        self._judge = Judge(length, [*map(str, range(updates))], b"")
+        shapes = [(len(one) // math.gcd(len(one), _WIDTH), math.gcd(len(one), _WIDTH)) for one in self._layers]
+        self._judge = Judge(Fold(shapes, b""), [*map(str, range(updates))], PeerId(0))
         encode = self._common.format.encode
         self._payloads = [
             encode(_DRIFT * self._random.standard_normal(length, np.float32), Claim()) for _ in range(updates)
@@ -94,7 +97,7 @@ class Site:
         timed("inner products", lambda: found.append(common.aggregate(self._step, sent)))
         ((mean, usual_length),) = filter(None, found)
         if mean.pulls is not None and common.needs_opinions:
-            timed("account of work", partial(self._judge.enter, mean.pulls))
+            timed("judge", partial(self._judge.enter, mean.pulls))
         timed("sum and outer step", lambda: common.move(self._step, mean, usual_length))
         state = [array.view(np.uint8) for array in (common.vector[:8], common.vector, common.momentum)]
         timed("hash", lambda: digest_of_parts(state, pool.granted()))

@@ -6,7 +6,7 @@ see `p2pnode.training.gradient_weighting.sizes`. Any bytes are a valid statement
 """
 
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
@@ -61,28 +61,38 @@ class Part:
         return self.columns.stop > self.columns.start
 
 
+def rectangles(bounds: Sequence[int], widths: Sequence[int], span: slice) -> Iterator[tuple[int, slice, slice, slice]]:
+    """Cuts a span of a flat vector into rectangles of its matrices, which lie between the `bounds`.
+
+    Each has the index of its matrix, its rows, its columns, and its place in the span.
+    """
+    position = span.start
+    while position < span.stop:
+        index = bisect_right(bounds, position) - 1
+        row, column = divmod(position - bounds[index], widths[index])
+        # It has as many whole rows as are left, or else a part of one row.
+        left = min(span.stop, bounds[index + 1]) - position
+        width = min(left, widths[index] - column)
+        height, start = left // width if width == widths[index] else 1, position - span.start
+        yield index, slice(row, row + height), slice(column, column + width), slice(start, start + height * width)
+        position += height * width
+
+
 class WeightSizes:
     """Computes the size of each weight from one code for each row and column. It never holds all of these sizes."""
 
     def __init__(self, parts: Sequence[Part], codes: Codes) -> None:
         self._parts, self._sizes = [part for part in parts if part.length], SIZES.take(codes)
-        self._stops = [part.weights.stop for part in self._parts]
+        self._bounds = [0, *(part.weights.stop for part in self._parts)]
+        self._widths = [part.width for part in self._parts]
 
     def read(self, span: slice, out: Vector) -> None:
         """Writes the sizes of the weights `span` into the start of `out`, and zeros into the rest."""
-        position = span.start
-        while position < span.stop:
-            part = self._parts[bisect_right(self._stops, position)]
-            row, column = divmod(position - part.weights.start, part.width)
-            # The next piece is a rectangle: as many whole rows as are left, or else a part of one row.
-            left = min(span.stop, part.weights.stop) - position
-            width = min(left, part.width - column)
-            height = left // width if width == part.width else 1
-            rows = self._sizes[part.rows][row : row + height] if part.has_rows else self._sizes[part.rows]
-            columns = self._sizes[part.columns][column : column + width] if part.has_columns else np.float32(1)
-            piece = out[position - span.start :][: height * width]
-            np.multiply(rows[:, None], columns, out=piece.reshape(height, width))
-            position += len(piece)
+        for index, rows, columns, piece in rectangles(self._bounds, self._widths, span):
+            part = self._parts[index]
+            of_rows = self._sizes[part.rows][rows] if part.has_rows else self._sizes[part.rows]
+            of_columns = self._sizes[part.columns][columns] if part.has_columns else np.float32(1)
+            np.multiply(of_rows[:, None], of_columns, out=out[piece].reshape(rows.stop - rows.start, -1))
         out[span.stop - span.start :] = 0
 
 

@@ -3,8 +3,6 @@
 A Huber mean limits each point's pull to a radius.
 """
 
-from typing import TypeAlias
-
 import numpy as np
 
 from p2pnode.aggregation.reproducible import Array, clipping, distances_from, squared_distances, total
@@ -23,14 +21,8 @@ _SMOOTHING = 1e-6
 Huber mean.
 """
 
-Presence: TypeAlias = Array | float
-"""The factor with which each point's distance counts when a radius is chosen. With 0, the point counts as absent.
 
-An honest site whose weight was lowered falls far behind the model. Its distance must not widen an attacker's room.
-"""
-
-
-def huber_weights(products: Array, f: int, prior: Array, presence: Presence = 1.0) -> Array:
+def huber_weights(products: Array, f: int, prior: Array) -> Array:
     """Returns each point's weight in the Huber mean, a robust mean on which the f farthest points pull only as hard as
     the next one.
 
@@ -47,18 +39,17 @@ def huber_weights(products: Array, f: int, prior: Array, presence: Presence = 1.
             distances serve as well.
         f: the number of points that may be Byzantine.
         prior: the points' positive weights in a plain mean, of shape (q,).
-        presence: see `Presence`.
     """
     if not f:
         return prior / total(prior)
     weights = most_central(products, f)
     for _ in range(HUBER_STEPS):
         distances = distances_from(products, weights)
-        weights = reweighted(prior, distances, np.sort(presence * distances)[-1 - f])
+        weights = reweighted(prior, distances, np.sort(distances)[-1 - f])
     return weights
 
 
-def floored_huber_weights(products: Array, f: int, prior: Array, presence: Presence = 1.0) -> Array:
+def floored_huber_weights(products: Array, f: int, prior: Array) -> Array:
     """Returns each point's weight in the default's Huber mean, in which points that pull the same way share one limit.
 
     In the plain Huber mean, f equal Byzantine points pull f times as hard as the farthest honest one. But h honest
@@ -80,15 +71,15 @@ def floored_huber_weights(products: Array, f: int, prior: Array, presence: Prese
     The arguments are those of `huber_weights`, and for f ≤ 1 so is the result.
     """
     if f <= 1:
-        return huber_weights(products, f, prior, presence)
+        return huber_weights(products, f, prior)
     neighbour, rank = min(f + 1, len(prior) - f - 1), max(f, len(prior) - 2 * f - 1)
     typical = np.sqrt(np.sort(np.sort(squared_distances(products))[:, neighbour])[f])
     weights = most_central(products, f)
     for _ in range(HUBER_STEPS):
         distances = distances_from(products, weights)
-        factors = clipping(distances, max(typical / 2, np.sort(presence * distances)[rank]))
+        factors = clipping(distances, max(typical / 2, np.sort(distances)[rank]))
         groups = group_pulls(alignment(products, weights, distances), factors * distances, f)
-        weights = reweighted(prior * factors, groups, np.sort(presence * groups)[-1 - f])
+        weights = reweighted(prior * factors, groups, np.sort(groups)[-1 - f])
     return weights
 
 

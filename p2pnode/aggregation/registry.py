@@ -172,8 +172,8 @@ _RULES = (
         aliases=("judged-huber",),
         kernel="clipping:floored_huber_mean",
         arguments=("f",),
-        **_unproven(MAJORITY, "centred clipping, arXiv 2012.10333, in three norms and with our own account of work"),
-        summary="huber-mean that also limits colluders and, in consensus, lowers the weights of up to f that do harm",
+        **_unproven(MAJORITY, "centred clipping, arXiv 2012.10333, with our own judges in a whitened norm"),
+        summary="huber-mean that also limits colluders and, in consensus, lowers the weights of members that do harm",
     ),
     Rule(
         name="krum",

@@ -11,19 +11,23 @@ bound.
 """
 
 
-def weight_cap(samples: Sequence[int], f: int) -> int:
-    """Returns the highest cap on the members' numbers of samples with which no f members weigh more than a third
-    together.
+def weight_cap(samples: Sequence[int], f: int, share: Fraction = HEAVIEST_SHARE) -> int:
+    """Returns the highest cap on the members' numbers of samples with which no f members weigh more than this share.
 
-    A member's weight is its number of samples, cut at the cap; each number must be at least 1. The third is
-    `HEAVIEST_SHARE`. Where f members exceed that share even among equals, the cap is the smallest number, so all
-    members weigh the same.
+    A member's weight is its number of samples, cut at the cap; each number must be at least 1. Where f members exceed
+    the share even among equals, the cap is the smallest number, so all members weigh the same.
     """
     ordered = sorted(samples, reverse=True)
     low, high = ordered[-1], ordered[0]
+
+    def is_light(cap: int) -> bool:
+        capped = [min(number, cap) for number in ordered]
+        return sum(capped[:f]) * share.denominator <= share.numerator * sum(capped)
+
+    if is_light(high):
+        return high
     # The share of the f heaviest members grows with the cap, so a binary search finds the highest cap.
     while low < high:
         cap = (low + high + 1) // 2
-        capped = [min(number, cap) for number in ordered]
-        low, high = (cap, high) if sum(capped[:f]) <= HEAVIEST_SHARE * sum(capped) else (low, cap - 1)
+        low, high = (cap, high) if is_light(cap) else (low, cap - 1)
     return low

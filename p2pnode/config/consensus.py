@@ -16,7 +16,7 @@ CODECS = ("int4", "int8", "float32", "sparse")
 COORDINATE_RULES = ("trimmed-mean", "median")
 
 JUDGED_RULE = "judged-huber-mean"
-"""The default rule. It alone has a state from round to round; see `p2pnode.defence.stages.accounts`."""
+"""The default rule. It alone has a state from round to round; see `p2pnode.defence.stages.judge`."""
 
 RULES = (JUDGED_RULE, "huber-mean", "geometric-median", "mean", *COORDINATE_RULES)
 PRE_AGGREGATIONS = ("arc", "nnm", "clip")

@@ -128,7 +128,7 @@ class Recipe:
 
     @property
     def judges_work(self) -> bool:
-        """Whether the rule has the account of work. It acts only with f > 0, and not under Newton's method."""
+        """Whether the rule has judges. They act only with f > 0, and not under Newton's method."""
         return any(one.rule.endswith((JUDGED_RULE, rules.JUDGED_ROTATED)) for one in self.exchanges)
 
     @property

@@ -17,9 +17,9 @@ from p2pnode.defence.updates import Aggregate, Updates
 _DEFAULT = "judged-huber-mean"
 
 
-def new_accounts(rule: PlainRule, length: int, names: Sequence[str]) -> Accounts | None:
-    """Returns the memory with which a rule begins, or None if it has none. `Accounts` describes the arguments."""
-    return Accounts(length, names) if rule.name == _DEFAULT else None
+def new_accounts(rule: PlainRule, names: Sequence[str]) -> Accounts | None:
+    """Returns the record with which a rule begins, or None if it lowers nobody. `Accounts` describes the names."""
+    return Accounts(names) if rule.name == _DEFAULT else None
 
 
 def new_cap(rule: PlainRule, settings: Consensus) -> GrowthCap | None:

@@ -12,11 +12,11 @@ from p2pnode.aggregation.reproducible import Array, PlainRule
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.round_settings import Consensus
 from p2pnode.defence.choose import apply_rule, judges_work
-from p2pnode.defence.stages.accounts import Accounts
+from p2pnode.defence.stages.accounts import Accounts, verdict
 from p2pnode.defence.stages.growth import GrowthCap
+from p2pnode.defence.stages.judge import Judge
 from p2pnode.defence.stages.members import capped_weights, counted
 from p2pnode.defence.stages.outer_step import Direction, OuterStep
-from p2pnode.defence.stages.work import Judge, verdict
 from p2pnode.defence.updates import Aggregate, Updates
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
@@ -53,11 +53,11 @@ class CommonModel:
         memory: the local steps of a round, times (1 − the momentum factor of the sites' optimizers); see `OuterStep`.
         average_samples: the number of samples that is assumed for a member that states none. If it is None, all members
             weigh the same, whatever they state.
-        accounts: what the rule remembers, or None if it has no memory. Each round changes them in place.
+        accounts: the record of who was lowered, or None if the rule lowers nobody. Each round changes them in place.
         cap: limits the growth of the updates, or is None. Each round changes it in place.
 
     Attributes:
-        needs_opinions: whether the rule has the account of work. Each honest member must then keep a `Judge`.
+        needs_opinions: whether the rule has judges. Each honest member must then keep a `Judge`.
         judges: each round is entered into these. They are no part of the common state.
         before_move: is called with the arguments `step` and `usual_length` of each `move`, and may read the model.
     """
@@ -77,12 +77,12 @@ class CommonModel:
     ) -> None:
         self._settings, self._rule = settings, rule
         self._f, self._steps, self._average_samples = f, steps, average_samples
-        self._outer = OuterStep(settings, len(vector), steps, memory)
+        self.needs_opinions = accounts is not None and judges_work(rule, f)
+        self._outer = OuterStep(settings, len(vector), steps, memory, self.needs_opinions)
         self.format = UpdateFormat(self._settings.codec, len(vector))
         self.vector = vector
         self.momentum = self._outer.momentum
         self.accounts, self.cap = accounts, cap
-        self.needs_opinions = accounts is not None and judges_work(rule, f)
         self.judges: list[Judge] = []
         self.before_move: Callable[[int, float], None] = lambda step, usual_length: None
 
@@ -98,7 +98,7 @@ class CommonModel:
         Returns the contribution of each member that trained and whose update was aggregated. If too few members took a
         local step, the model does not change and the result is empty; see `counted`. An honest member that took no
         local step sends zeros. `stated` has the gradient sizes of the same members, if the network sends any.
-        `opinions` has those of their judges. Without any, nobody is accused.
+        `opinions` has those of their judges. Without any, nobody is lowered.
         """
         if (outcome := self.aggregate(step, updates, stated, opinions)) is None:
             return {}
@@ -146,8 +146,8 @@ class CommonModel:
             return None
         payloads, prior = [updates[one] for one in members], self.prior([claims[one] for one in members])
         momentum = self.momentum if self._outer.needs_products(step) else None
-        accused = verdict(opinions, self._f)[members] if opinions else np.ones(len(members))
-        inputs = Updates(self.format, members, payloads, prior, self._f, step, self._steps, momentum, stated, accused)
+        verdicts = verdict(opinions)[members] if opinions else np.zeros(len(members), np.uint8)
+        inputs = Updates(self.format, members, payloads, prior, self._f, step, self._steps, momentum, stated, verdicts)
         with kernels.ieee_arithmetic():
             if self.cap is not None and self._f:
                 inputs = self.cap.shortened(inputs, self.vector)

@@ -11,7 +11,7 @@ from typing import NamedTuple, Self
 
 import numpy as np
 
-from p2pnode.aggregation.gradient_sizes import Statements, WeightSizes
+from p2pnode.aggregation.gradient_sizes import Codes, Statements, WeightSizes
 from p2pnode.aggregation.reproducible import Array, distances_from, total
 from p2pnode.arrays.vectors import Vector
 from p2pnode.defence.stages.outer_step import Products
@@ -47,7 +47,7 @@ class Updates:
         steps: the number of rounds in the run.
         momentum: the outer momentum, if the round uses it.
         stated: the senders' gradient sizes, if the network sends any.
-        accused: how many times each sender has used up its limit of work, but at least 1; see `verdict`.
+        verdicts: the judges' median opinion of each sender; see `verdict`.
     """
 
     form: UpdateFormat
@@ -59,7 +59,7 @@ class Updates:
     steps: int
     momentum: Vector | None
     stated: Statements | None
-    accused: Array
+    verdicts: Codes
 
     @cached_property
     def euclidean(self) -> Geometry:
@@ -71,9 +71,9 @@ class Updates:
         return None if self.stated is None else self.stated.median(self.members)
 
     @cached_property
-    def sized(self) -> Geometry | None:
-        """The inner products in the norm of these sizes."""
-        return None if self.sizes is None else self.geometry(self.sizes.read, self.momentum)
+    def sized(self) -> Array | None:
+        """The inner products of the updates in the norm of these sizes."""
+        return None if self.sizes is None else self.geometry(self.sizes.read).products
 
     @property
     def usual_length(self) -> float:
@@ -142,7 +142,7 @@ class Aggregate:
     """A weighted mean of updates. It is a `Direction`, whose coordinates are computed only when they are read.
 
     Attributes:
-        pulls: what a `Judge` needs of the round, if the rule has the account of work.
+        pulls: what a `Judge` needs of the round, if the rule has judges.
     """
 
     pulls: Pulls | None = None

@@ -47,7 +47,7 @@ class LoweredJson(TypedDict):
     mean: float
     """The mean factor of these rounds."""
     cause: str
-    """The account that last lowered the factor: `sway`, `setback`, `winning` or `work`."""
+    """The measure that last lowered the factor: `length`, `work`, `sway` or `drift`."""
 
 
 class VerdictJson(TypedDict):

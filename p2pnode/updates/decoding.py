@@ -23,9 +23,6 @@ from p2pnode.updates.kernels import BLOCK, CHUNK, LANES, compiled, for_each, pad
 _TILE = 8 * BLOCK
 """How many numbers of each update a kernel decodes at once, before it uses them. Such a part is called a tile."""
 
-FOLD = 8 * _TILE
-"""`Decoder.fold` cuts an update into pieces of so many numbers."""
-
 _GROUP = 3
 """The number of rows whose inner products with as many other rows are accumulated in one loop.
 
@@ -34,7 +31,7 @@ The nine sums and their factors then fill 13 of the CPU's 16 vector registers.
 
 _CACHE_LINE = 64
 
-_BYTE, _FLOAT, _DOUBLE = ir.IntType(8), ir.FloatType(), ir.DoubleType()
+_BYTE, _PLACE, _FLOAT, _DOUBLE = ir.IntType(8), ir.IntType(32), ir.FloatType(), ir.DoubleType()
 
 
 class Decoder:
@@ -92,17 +89,17 @@ class Decoder:
         self._run(_products(self._codec), blocks, length, self._tile, *self._sums, *optional, out, rows=n)
 
     def fold(
-        self, blocks: Sequence[Bytes], length: int, signs: Bytes, sizes: Vector, places: NDArray[np.int64], sums: Vector
+        self, blocks: Sequence[Bytes], length: int, places: NDArray[np.int32], factors: Vector, sums: Vector
     ) -> None:
-        """Adds the k-th piece of `FOLD` numbers of each update to its row of `sums`, from the column `places[k]` on.
+        """Multiplies each number of each update by its factor, and adds it to its place in that update's row of `sums`.
 
-        Each number is first multiplied by √(1 + its size), and negated if its bit in `signs` is set.
+        The caller must make sure that all places lie in such a row.
         """
-        assert (8 * len(signs), len(sizes), len(places)) == (padded(length), padded(length), -(-length // FOLD))
-        assert (len(sums), sums.itemsize, sizes.itemsize, places.itemsize) == (self._q, 4, 4, 8)
-        assert 0 <= places.min() <= places.max() <= sums.shape[1] - min(FOLD, padded(length))
-        layout = np.append(sums.shape[1], places)
-        self._run(_fold(self._codec), blocks, length, self._tile, signs, sizes, layout, sums)
+        assert len(places) == len(factors) == padded(length)
+        assert (len(sums), sums.itemsize, factors.itemsize, places.itemsize) == (self._q, 4, 4, 4)
+        self._run(
+            _fold(self._codec), blocks, length, self._tile, places, factors, np.array(sums.shape[1:], np.int64), sums
+        )
 
     def _run(
         self, kernel: llvm.Kernel, blocks: Sequence[Bytes], length: int, *arrays: NDArray[Any], rows: int = 0
@@ -216,37 +213,28 @@ def _weighted_sum(codec: Codec) -> llvm.Kernel:
 
 @llvm.cached
 def _fold(codec: Codec) -> llvm.Kernel:
-    """Returns the compiled kernel of `Decoder.fold`. Its `layout` has the length of a row of sums, and the places."""
-    floats, bits = ir.VectorType(_FLOAT, LANES), ir.IntType(LANES)
+    """Returns the compiled kernel of `Decoder.fold`. Its `layout` has the length of a row of sums."""
 
     def write(builder: Value, q: Value, length: Value, *arrays: Value) -> None:
-        table, tile, signs, sizes, layout, sums = arrays
+        table, tile, places, factors, layout, sums = arrays
         source, columns = _Source(builder, codec, table), load_at(builder, layout, 0, type_index)
-        root = ir.Function(builder.module, ir.FunctionType(floats, [floats]), f"llvm.sqrt.v{LANES}f32")
 
         def part(start: Value, count: Value) -> None:
-            _decode_rows(builder, source, start, count, tile)
-            piece = builder.add(builder.udiv(start, type_index(FOLD)), type_index(1))
-            place = builder.add(load_at(builder, layout, piece, type_index), builder.urem(start, type_index(FOLD)))
+            own_places, own_factors = at(builder, places, start, _PLACE), at(builder, factors, start, _FLOAT)
 
-            def lanes(position: Value) -> None:
-                first = builder.add(start, position)
-                size = builder.load(at(builder, sizes, first, _FLOAT), typ=floats, align=1)
-                factor = builder.call(root, [builder.fadd(size, floats(1.0))])
-                word = builder.load(at(builder, signs, builder.udiv(first, type_index(LANES)), bits), typ=bits, align=1)
-                is_negative = builder.bitcast(word, ir.VectorType(ir.IntType(1), LANES))
-                factor = builder.select(is_negative, builder.fneg(factor), factor)
+            def update(row: Value) -> None:
+                source.decode(row, start, count, tile)
+                own_sums = at(builder, sums, builder.mul(row, columns), _FLOAT)
 
-                def add(row: Value) -> None:
-                    decoded = at(builder, tile, builder.add(builder.mul(row, count), position), _FLOAT)
-                    column = builder.add(place, position)
-                    target = at(builder, sums, builder.add(builder.mul(row, columns), column), _FLOAT)
-                    number, before = (builder.load(one, typ=floats, align=1) for one in (decoded, target))
-                    builder.store(builder.fadd(before, builder.fmul(number, factor)), target, align=1)
+                def add(position: Value) -> None:
+                    place = builder.zext(load_at(builder, own_places, position, _PLACE), type_index)
+                    number = builder.fmul(*(load_at(builder, one, position, _FLOAT) for one in (tile, own_factors)))
+                    target = at(builder, own_sums, place, _FLOAT)
+                    builder.store(builder.fadd(builder.load(target, typ=_FLOAT), number), target)
 
-                for_each(builder, q, 1, add)
+                for_each(builder, count, 1, add)
 
-            for_each(builder, count, LANES, lanes)
+            for_each(builder, q, 1, update)
 
         _for_parts(builder, length, _TILE, part)
 

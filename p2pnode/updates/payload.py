@@ -230,9 +230,9 @@ class Reader:
         if part is not None:
             scratch.touched(part)
 
-    def fold(self, span: slice, signs: Bytes, sizes: Vector, places: NDArray[np.int64], sums: Vector) -> None:
+    def fold(self, span: slice, places: NDArray[np.int32], factors: Vector, sums: Vector) -> None:
         """Adds the coordinates `span` of each update to its row of `sums`; see `Decoder.fold`."""
-        self._read(self._decoder.fold, span, signs, sizes, places, sums)
+        self._read(self._decoder.fold, span, places, factors, sums)
 
     @cached_property
     def _scales(self) -> Vector:

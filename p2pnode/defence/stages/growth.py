@@ -48,7 +48,8 @@ class GrowthCap:
         products = updates.euclidean.products
         spread = math.sqrt(squared_radii(products, updates.f).min())
         lengths, is_last = np.sqrt(products.diagonal()), updates.step + 1 == updates.steps
-        factors = clipping(lengths, self._enter(model, np.sort(lengths)[-1 - updates.f], spread, is_last=is_last))
+        usual = np.sort(lengths)[max(updates.f, len(lengths) - updates.f - 2)]
+        factors = clipping(lengths, self._enter(model, usual, spread, is_last=is_last))
         return updates if factors.min() == 1 else ShortenedUpdates.of(updates, factors=factors)
 
     def shorten_mean(self, mean: Vector, usual_length: float, model: Vector, *, is_last: bool) -> float:
@@ -66,10 +67,11 @@ class GrowthCap:
         """Enters a round, and returns the greatest length that its updates may keep.
 
         A change on which the sites agree is a jump. It arrives whole, as loaded or pruned weights must, and counts as
-        no growth. The last round is not capped either, since the model must then keep the sites' bounds.
+        no growth. In the last round, the model must keep the sites' bounds, so only far longer updates are cut.
 
         Args:
-            length: that of the (f+1)-th longest update, which is no longer than some honest one.
+            length: that of the (f+2)-th longest update, but at least of the (f+1)-th shortest. So f attackers and one
+                honest accident cannot raise it.
             spread: the distance within which most updates lie of each other.
         """
         if not length:
@@ -86,7 +88,7 @@ class GrowthCap:
         cap = GROWTH_ROOM * float(max(table[_HIGHEST], steady * length))
         table[_LENGTH] += (min(length, cap) - table[_LENGTH]) / table[_ROUNDS]
         table[_HIGHEST] = max(table[_HIGHEST], table[_LENGTH])
-        return math.inf if is_last else cap
+        return max(cap, JUMP * length) if is_last else cap
 
 
 def _size_of(model: Vector) -> float:

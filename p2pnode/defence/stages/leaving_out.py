@@ -16,7 +16,7 @@ from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.reproducible import Array
 from p2pnode.aggregation.sampled_basis import drawn_sample
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
-from p2pnode.defence.stages.accounts import RECOVERY, STANDING_MIN, WORK_FALL, Lowered
+from p2pnode.defence.stages.accounts import Lowered
 from p2pnode.defence.stages.work import WorkAccounts
 from p2pnode.protocols.committee import all_but_faulty
 from p2pnode.protocols.header import PeerId
@@ -27,6 +27,19 @@ TRIMMED_LEADS = 0.6, 0.6, 0.6, 0.3
 While a site teaches the model what it alone knows, it causes up to half of the recent way. That ends, and a drift does
 not, so the window of the whole run has the narrow limit.
 """
+
+RECOVERY = 1.05
+"""The factor by which a member's standing may grow in a step. It falls faster, so bursts gain nothing."""
+
+WORK_FALL = 0.8
+"""The least share of its standing that a member keeps in a step, whatever its work is.
+
+In a tug of war, a slightly lower weight already turns the model round. A deep fall would hand the model to the other
+side, which may be the attacker.
+"""
+
+STANDING_MIN = 0.002
+"""The lowest standing. A member that stays within its limits recovers from it in 128 examined steps."""
 
 LEFT_OUT_BELOW = 0.9
 """A member is left out while its standing is below this share of the (f+1)-th lowest."""

@@ -19,7 +19,7 @@ Momentum treats every change as a gradient step, but solvers converge, and scrip
 weights. So the step is plain averaging, θ ← θ + g, in these cases:
 
 - The round is the last one. The final model is then an average of the sites' models, and keeps their convex
-  constraints, unless `last_round` shortens some of its coordinates.
+  constraints, unless `support` shortens some of its coordinates.
 - The round is a *jump*: it is the first one, or its aggregate is much longer than the momentum. The momentum is then
   reset to zero.
 - The sites left a weight unchanged, or set it to zero. Only this weight is then averaged, and it loses its momentum.
@@ -53,9 +53,10 @@ USUAL_RATE = 0.7
 A user who chooses a higher outer learning rate wants longer steps, so the limit then grows in proportion to the rate.
 """
 
-LAST_RATE = 0.3
+LAST_RATE, JUDGED_LAST_RATE = 0.3, 0.1
 """The share of the outer learning rate towards which the rate falls, linearly, in the second half of a run.
 
+The second is for a rule with judges. Their factors lag, so an attacker can make the model swing until the rate is low.
 The rate stays constant in a run without outer momentum.
 """
 
@@ -74,10 +75,10 @@ The outer step makes such a weight exactly zero. The tolerance allows for roundi
 """
 
 
-def outer_rate(settings: Consensus, step: int, steps: int) -> float:
+def outer_rate(settings: Consensus, step: int, steps: int, last_rate: float = LAST_RATE) -> float:
     """Returns the rate of an outer step with momentum in round `step` of a run with so many `steps`."""
     left = min(1.0, 2 * (steps - step) / steps)
-    return settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
+    return settings.outer_lr * (last_rate + (1 - last_rate) * left)
 
 
 class Products(NamedTuple):
@@ -134,12 +135,14 @@ class OuterStep:
         steps: the number of rounds in the run.
         memory: the local steps of a round, divided by the number of steps that the momentum of the sites' own
             optimizers spans. A value below 1 lowers the limit on the outer momentum's length in proportion.
+        is_judged: whether the rule has judges.
 
     Attributes:
         momentum: the outer momentum, padded to whole blocks. It is empty if the run has no outer momentum.
     """
 
-    def __init__(self, settings: Consensus, length: int, steps: int, memory: float) -> None:
+    def __init__(self, settings: Consensus, length: int, steps: int, memory: float, is_judged: bool = False) -> None:
+        self._last_rate = JUDGED_LAST_RATE if is_judged else LAST_RATE
         self._settings, self._length, self._steps = settings, length, steps
         self._reach = MOMENTUM_REACH * min(1.0, memory)
         self.momentum = np.zeros(kernels.padded(length) if settings.outer_momentum else 0, np.float32)
@@ -192,7 +195,7 @@ class OuterStep:
         # The momentum is shortened, because it would otherwise multiply the learning rate where sites agree.
         if length > (reach := self._reach * usual_length):
             inherited *= reach / length
-        return inherited, beta, outer_rate(self._settings, step, self._steps)
+        return inherited, beta, outer_rate(self._settings, step, self._steps, self._last_rate)
 
     def _nesterov(self, inherited: float, beta: float, rate: float) -> kernels.Nesterov:
         # The sparse codec sends a zero for most weights that changed, so there a zero does not show that the sites left

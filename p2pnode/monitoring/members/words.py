@@ -18,9 +18,9 @@ _LEGEND = (
 
 _CAUSES = {
     "sway": "cancelled or steered the aggregate far more than the others’ did",
-    "setback": "undid the progress of earlier rounds far more than the others’ did",
     "work": "kept moving the model their way, far more than the others’ did",
-    "winning": "kept drawing the most sensitive weights their way, far more than the others’ did",
+    "length": "pulled where the loss is flat, far more than the others’ did",
+    "drift": "kept pulling the same way, far more than the others’ did",
 }
 
 

@@ -28,7 +28,7 @@ def first_model(vector: Vector, recipe: Recipe, training: Training, f: int, name
         steps=training.steps,
         memory=recipe.local_steps * (1 - training.momentum),
         average_samples=training.average_samples,
-        accounts=None if training.newton else new_accounts(rule, len(vector), names),
+        accounts=None if training.newton else new_accounts(rule, names),
         cap=None if training.newton else new_cap(rule, recipe.consensus),
     )
 

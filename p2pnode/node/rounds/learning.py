@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import digest_of, digest_of_parts
-from p2pnode.defence.stages.work import without_judge
+from p2pnode.defence.stages.judge_state import without_judge
 from p2pnode.errors import ShapeMismatch
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.local_training import LocalTraining
@@ -58,7 +58,7 @@ class LearningReplica:
         self.learner, self.config = learner, config
         self.model = first_model(learner.vector.numpy(), terms.recipe, terms.training, terms.f, terms.names)
         self.training = LocalTraining(learner, config, self.model.vector)
-        self.sections = list_sections(config, self.model, self.training)
+        self.sections = list_sections(config, self.model, self.training, [one.shape for one in learner.exchanged])
         assert isinstance(self.sections[0], UpdateSection)
         self.update = self.sections[0]
         self.position = Slot(0, min(kind for section in self.sections for kind in section.lengths))

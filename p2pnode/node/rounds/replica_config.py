@@ -62,7 +62,7 @@ class SiteOptions:
         discarded: receives the step and the reason if the local steps gave no finite update. The node then abstains.
         allocate: makes the vectors that are read only once a round.
         timed: surrounds the making of an update, or of the payload of an extra round.
-        secret: the key of this member's sketches; see `p2pnode.defence.stages.sketch`. No peer may know it.
+        secret: the key of this member's judge; see `p2pnode.defence.stages.fold`. No peer may know it.
     """
 
     me: PeerId

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from p2pnode.arrays.vectors import Codes, Vector, WireVector, from_wire
 from p2pnode.config.scoring import interval_of_script
 from p2pnode.defence.stages.accounts import Lowered
-from p2pnode.defence.stages.work import without_judge
+from p2pnode.defence.stages.judge_state import without_judge
 from p2pnode.errors import Interrupted
 from p2pnode.node.events import Compute, PrefetchGradient
 from p2pnode.node.rounds.certified.closing import SAVED_PARTS, ClosingReplica

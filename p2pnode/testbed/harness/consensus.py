@@ -1,7 +1,6 @@
 """The recipe `consensus` without its protocol. It has the node's own gradient weighting, codec, rule and outer step."""
 
 from collections.abc import Mapping, Sequence
-from itertools import cycle
 
 import numpy as np
 import torch
@@ -10,8 +9,8 @@ from torch import Tensor
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
-from p2pnode.defence.stages.sketch import BUCKETS
-from p2pnode.defence.stages.work import Judge
+from p2pnode.defence.stages.fold import Fold
+from p2pnode.defence.stages.judge import Judge
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
@@ -62,11 +61,10 @@ class Consensus:
         self._judges = self._new_judges(committee.n, seed) if self.common.needs_opinions else {}
 
     def _new_judges(self, members: int, seed: int) -> dict[PeerId, Judge]:
-        """The sketch of a small model is exact, so one judge then serves all honest members."""
-        length, names, honest = len(self.vector), [*map(str, range(members))], self._sites.honest
-        distinct = honest if length > BUCKETS else honest[:1]
-        self.common.judges += (judges := [Judge(length, names, seeded_secret(seed, one)) for one in distinct])
-        return dict(zip(honest, cycle(judges)))
+        names = [*map(str, range(members))]
+        judges = {one: Judge(Fold(self._shapes, seeded_secret(seed, one)), names, one) for one in self._sites.honest}
+        self.common.judges += judges.values()
+        return judges
 
     def propose(self, step: int, attackers: Sequence[PeerId]) -> Proposals:
         updates = self._sites.updates(step, [*self._sites.honest, *attackers], self.vector)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from p2pnode.arrays.vectors import wire_bytes
 from p2pnode.config.recipe import Recipe
-from p2pnode.defence.stages.work import judge_bytes
+from p2pnode.defence.stages.judge import judge_bytes
 from p2pnode.node.rounds.learning import default_log_bytes
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.committee import Committee

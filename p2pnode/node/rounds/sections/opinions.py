@@ -1,18 +1,19 @@
-"""The section in which each member states its opinion of every member's work."""
+"""The section in which each member states its opinion of every member's pulls."""
 
 from collections.abc import Callable, Sequence
 
 from p2pnode.defence.common_model import CommonModel
-from p2pnode.defence.stages.work import Judge
+from p2pnode.defence.stages.fold import Fold
+from p2pnode.defence.stages.judge import Judge
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Section
 from p2pnode.node.rounds.sections.update import PlainUpdateSection
-from p2pnode.protocols.header import Slot
+from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING
 
 
 class OpinionsSection(Section):
-    """Carries one byte for each member, from this node's `Judge`. Any bytes are valid, and zeros accuse nobody.
+    """Carries one byte for each member, from this node's `Judge`. Any bytes are valid, and zeros lower nobody.
 
     The judge is the node's own state. It outlasts a restart and a change of the members. A node that takes a peer's
     state keeps its judge, which then lacks only the rounds that the node has skipped.
@@ -20,10 +21,12 @@ class OpinionsSection(Section):
 
     name = "opinions"
 
-    def __init__(self, model: CommonModel, updates: PlainUpdateSection, names: Sequence[str], secret: bytes) -> None:
-        assert names, "the judge keeps its accounts by the members' names"
+    def __init__(
+        self, model: CommonModel, updates: PlainUpdateSection, fold: Fold, names: Sequence[str], me: PeerId
+    ) -> None:
+        assert names, "the judge keeps its measures by the members' names"
         self.lengths = {TRAINING: len(names)}
-        self._judge = Judge(len(model.vector), names, secret)
+        self._judge = Judge(fold, names, me)
         model.judges.append(self._judge)
         updates.opinions_in = lambda agreed: agreed.parts(self)
 

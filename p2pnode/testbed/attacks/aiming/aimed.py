@@ -9,7 +9,7 @@ from torch import Tensor
 from p2pnode.testbed.attacks.aiming.aims import ADAPT, CLIMB, GEOMETRIC, LASTING, MISLABEL, Aim
 from p2pnode.testbed.attacks.aiming.evasion import Disguise, steered
 from p2pnode.testbed.attacks.aiming.hidden_layers import hidden_layers, killing_pull
-from p2pnode.testbed.attacks.aiming.insider import Insider
+from p2pnode.testbed.attacks.aiming.insider import StepInsider
 from p2pnode.testbed.attacks.aiming.variation import HonestVariation
 from p2pnode.testbed.attacks.line_search import BLIND_FACTOR
 from p2pnode.testbed.attacks.published import PoisonedFL
@@ -134,8 +134,8 @@ class Aimed:
             way = self._disguise.disguised(way, insider, context)
         if insider is None or not aim.share:
             return way, aim.reach
-        if aim.steer == ADAPT:
-            reach = self._adapted_reach * math.exp(_ADAPTATION * (_own_factor(insider) - aim.share))
+        if aim.steer == ADAPT or not isinstance(insider, StepInsider):
+            reach = self._adapted_reach * math.exp(_ADAPTATION * (insider.own_factor - aim.share))
             self._adapted_reach = min(max(reach, _REACH_MIN), aim.reach)
             return way, self._adapted_reach
         return steered(aim, way, insider, context.gradient_sizes() if context.gradient_sizes else None)
@@ -218,12 +218,6 @@ def honest_move_and_radius(context: AttackContext) -> tuple[Tensor, Tensor]:
     honest, mean = context.honest, context.honest.mean(dim=0)
     move = context.move_to(mean)
     return move, move.norm() if are_equal(honest) else (honest - mean).norm(dim=1).max()
-
-
-def _own_factor(insider: Insider) -> float:
-    """Returns the lowest factor that the last round had on a colluder's weight."""
-    lowered = insider._memory.lowered()
-    return min((lowered[one].factor for one in insider.colluders if one in lowered), default=1.0)
 
 
 def _model_or_zeros(context: AttackContext) -> Tensor:

@@ -4,9 +4,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pnode.defence.stages.work import OPINION_STEP
+from p2pnode.defence.stages.accounts import factors_of
 from p2pnode.testbed.attacks.aiming.aims import TURN, WEAKEN, Aim
-from p2pnode.testbed.attacks.aiming.insider import Insider
+from p2pnode.testbed.attacks.aiming.insider import Insider, StepInsider
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, random_like, unit
 
 _AT_GOAL, _BAND = 0.3, 0.2
@@ -21,7 +21,7 @@ _CLIPPED_REACH = 1.5
 """The rule shortens a pull from farther away, so a weakened one begins at this reach."""
 
 
-def steered(aim: Aim, way: Tensor, insider: Insider, sizes: Tensor | None) -> tuple[Tensor, float]:
+def steered(aim: Aim, way: Tensor, insider: StepInsider, sizes: Tensor | None) -> tuple[Tensor, float]:
     """Returns the direction and the reach of a pull that holds the colluders' accounts at `aim.share` of their limits.
 
     `way` has the length 1, and so has the result.
@@ -40,29 +40,28 @@ def steered(aim: Aim, way: Tensor, insider: Insider, sizes: Tensor | None) -> tu
 
 
 class Disguise:
-    """Tries to learn where the judges' sketches are blind.
+    """Tries to learn where the judges' folds are blind.
 
-    An opinion differs from the attacker's exact account by the error of that judge's sketch. The attacker adds a random
-    probe to each pull, and sums the probes up, each with the sign that has lowered this error. Such attacks need about
-    as many queries as a sketch has numbers (Cohen and others, "On the Robustness of CountSketch to Adaptive Inputs").
+    The attacker adds a random probe to each pull, and sums the probes up, each with the sign that has made the honest
+    opinions milder. Such attacks need about as many queries as a sketch has numbers (Cohen and others, "On the
+    Robustness of CountSketch to Adaptive Inputs").
     """
 
     def __init__(self, aim: Aim) -> None:
         self._aim = aim
         self._learned: Tensor | None = None
         self._probe: Tensor | None = None
-        self._error: float | None = None
+        self._harshness: float | None = None
 
     def disguised(self, way: Tensor, insider: Insider, context: AttackContext) -> Tensor:
         """Returns the direction `way`, mixed with what the attacker has learned and with a new probe."""
-        error, self._learned = self._present_error(insider), way * 0 if self._learned is None else self._learned
-        if error is not None and self._error is not None and self._probe is not None:
-            self._learned -= (error - self._error) * self._probe
-        self._error, self._probe = error, unit(random_like(way, seed=-2 - context.slot.step))
+        harshness, self._learned = self._present_harshness(insider), way * 0 if self._learned is None else self._learned
+        if harshness is not None and self._harshness is not None and self._probe is not None:
+            self._learned -= (harshness - self._harshness) * self._probe
+        self._harshness, self._probe = harshness, unit(random_like(way, seed=-2 - context.slot.step))
         return unit(way + self._aim.probe * unit(unit(self._learned) + self._probe))
 
-    def _present_error(self, insider: Insider) -> float | None:
-        """Returns the mean error of the judges that accuse the attacker. The others' opinions tell it nothing."""
-        me, exact = insider.colluders[0], insider.judge.excesses.max(axis=1)
-        stated = [1 + OPINION_STEP * int(one[me]) for one in insider.honest_opinions.values() if one[me]]
-        return float(np.mean(stated) - exact[me]) if stated else None
+    def _present_harshness(self, insider: Insider) -> float | None:
+        """Returns the mean opinion of the judges that lower the attacker. The others' opinions tell it nothing."""
+        stated = np.array([one[insider.colluders[0]] for one in insider.honest_opinions.values()], np.uint8)
+        return float(-np.log(factors_of(stated[stated > 0])).mean()) if stated.any() else None

@@ -1,8 +1,10 @@
-"""Limits the last round of a run to the moves that more than f members make.
+"""Limits the first rounds and the last round of a run to the moves that more than f members make.
 
-The honest sites undo most harm of a round in the next one. So an attacker saves up weights behind a unit that no site
-uses, and brings that unit into use when no round is left. No norm tells these savings from the rows that one honest
-site alone trains. But such a site loses little if just one of its many rounds does not count for these rows.
+In the first rounds, no judge knows its axes yet, and the honest updates hardly reach the first layers. An attacker
+could switch their units off for good. Later, the honest sites undo most harm of a round in the next one. So an attacker
+saves up weights behind a unit that no site uses, and brings that unit into use when no round is left. No norm tells
+these moves from those in the rows that one honest site alone trains. But such a site loses little if just a few of its
+many rounds do not count for these rows.
 """
 
 from collections.abc import Callable
@@ -15,16 +17,19 @@ from p2pnode.updates import kernels
 from p2pnode.updates.payload import Reader
 
 ROUNDS_MIN = 10
-"""A shorter run has no such limit. Its last round is a large part of the training, and an attacker can save little."""
+"""A shorter run has no such limit. Each of its rounds is a large part of the training."""
 
-ROOM = 2
+FIRST_ROUNDS = 3
+"""So many rounds at the start have the limit."""
+
+SUPPORT_ROOM = 2
 """A weight may move so many times as far as f+1 members move it. So the mean of sites that agree stays as it is."""
 
 
-def limited_in_last_round(mean: Aggregate) -> Aggregate:
-    """Returns the `SupportedMoves` of the mean in the last round of a run, and else the mean itself."""
+def limited_at_the_ends(mean: Aggregate) -> Aggregate:
+    """Returns the `SupportedMoves` of the mean in the first rounds and the last round of a run, and else the mean."""
     updates = mean.updates
-    is_limited = updates.f > 0 and ROUNDS_MIN <= updates.step + 1 == updates.steps
+    is_limited = updates.f > 0 and updates.steps >= ROUNDS_MIN and not FIRST_ROUNDS <= updates.step < updates.steps - 1
     return SupportedMoves(updates, mean.weights) if is_limited else mean
 
 
@@ -48,7 +53,7 @@ class SupportedMoves(Aggregate):
                 updates.decode(slice(span.start + part.start, span.start + part.stop), rows)
                 rows.sort(axis=0)
                 low, high = np.minimum(rows[f], 0), np.maximum(rows[-1 - f], 0)
-                np.clip(moves, ROOM * low, ROOM * high, out=moves)
+                np.clip(moves, SUPPORT_ROOM * low, SUPPORT_ROOM * high, out=moves)
                 moves += 0  # Machines differ in which of −0 and 0 is the smaller one. This turns both into 0.
 
         return read

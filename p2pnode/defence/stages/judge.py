@@ -1,0 +1,178 @@
+"""Each node judges how much harm the members' pulls can do, and states a factor for each member's weight.
+
+A *pull* is an update minus the round's aggregate. Clipping limits its length, but an attacker aims all of that length,
+in every round. So a judge takes four more measures of each member's clipped pulls:
+
+- Their *length* in the whitened norm of the `Axes`. An attacker pulls where the loss is flat.
+- Their *work*: how far the model has come their way over the whole run. An honest pull fades when the model follows it.
+  The work is counted for each axis by itself. In one sum, an attacker could hide its gains behind losses elsewhere.
+- Their *sway*: the part along the round's aggregate, with which an attacker cancels or steers it.
+- Their *drift*: the length of their mean over the whole run. Much of an honest pull is noise, which does not add up.
+
+Each limit follows from the measure of a usual member, and a factor shortens a pull to its limit and no further. So a
+site that an attacker opposes keeps the force of a usual member. Each judge has its own secret `Fold`, and its own
+rounding. Only the `verdict` on the stated opinions is common to all nodes.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.aggregation.gradient_sizes import Codes
+from p2pnode.aggregation.reproducible import Array, clipping
+from p2pnode.arrays.vectors import Vector
+from p2pnode.defence.stages.accounts import FACTOR_MIN, opinions_of
+from p2pnode.defence.stages.axes import Axes
+from p2pnode.defence.stages.fold import COLUMNS, ROWS, Fold
+from p2pnode.defence.stages.judge_state import JudgeState
+from p2pnode.defence.updates import Pulls
+from p2pnode.protocols.header import PeerId
+
+JUDGE_ROOM = 4 / 3
+"""Each measure may be so many times that of a usual member. A site with words of its own needs all of that."""
+
+RECENT_ROUNDS = 4
+"""The length and the sway are means over so many rounds."""
+
+NOISE_ROUNDS = 30
+"""The axes follow from so many of the node's own updates. They are renewed twice in that time."""
+
+LEAD = 0.1
+"""Beyond the usual work, f members together may cause this share of the way, as a site does that teaches the others."""
+
+HEAD_START = 100
+"""Whatever the others do, a member's pulls may add up to so many usual ones. So a site can teach its own classes."""
+
+_MAGNITUDE_MAX = 1e15
+"""The products of larger numbers could overflow."""
+
+_SMALLEST = float(np.finfo(np.float32).tiny)
+
+_USUAL_MATRICES = 32
+"""A transformer of 20 million parameters has about so many."""
+
+_OF_MEMBER = _ROUNDS, _LENGTH, _SWAY = range(3)
+_OF_RUN = _ALL_ROUNDS, _OWN_ROUNDS, _USUAL_PULL, _AGGREGATE = range(4)
+
+
+def judge_bytes(length: int, members: int) -> int:
+    """Estimates the memory of a judge, for a model of `length` parameters whose shapes are not known."""
+    return 4 * (members + 2 + 2 * COLUMNS // ROWS) * min(length, _USUAL_MATRICES * ROWS * COLUMNS)
+
+
+class Judge(JudgeState):
+    """One node's measures of all members. Those of a member change only in rounds that aggregate its update.
+
+    Args:
+        names: the members' names, in the order of their indices.
+        me: the member whose updates show the axes. Until one of them has counted, the whitened norm is the Euclidean.
+    """
+
+    def __init__(self, fold: Fold, names: Sequence[str], me: PeerId) -> None:
+        self._fold, self._names, self._me = fold, names, me
+        self._axes = [Axes(stack) for stack in fold.stacks]
+        self._own_update = np.zeros(fold.width, np.float32)
+        self._means = np.zeros((1 + len(names), fold.width), np.float32)
+        """The mean of the aggregates, which is the *way* that the model has come, and then each member's mean pull."""
+        self._of_members, self._of_run = np.zeros((len(names), len(_OF_MEMBER))), np.zeros(len(_OF_RUN))
+        self._opinions = np.zeros(len(names), np.uint8)
+
+    def opinions(self) -> Codes:
+        """Returns one byte for each member; see `opinions_of`. A new judge states zeros, which lower nobody."""
+        return self._opinions.copy()
+
+    @np.errstate(under="ignore")
+    def enter(self, pulls: Pulls) -> None:
+        """Enters a round, and changes the opinions of its members."""
+        members, f = [*pulls.updates.members], pulls.updates.f
+        rows = self._fold.of(pulls.updates).clip(-_MAGNITUDE_MAX, _MAGNITUDE_MAX)
+        aggregate = pulls.weights.astype(np.float32) @ rows
+        rows -= aggregate
+        rows *= pulls.kept.astype(np.float32)[:, None]
+        if self._me in members:
+            self._learn_axes(aggregate + rows[members.index(self._me)])
+
+        own, run, plain = self._of_members[members], self._of_run, _lengths(rows)
+        own[:, _ROUNDS] += 1
+        run[_ALL_ROUNDS] += 1
+        run[_USUAL_PULL] += (_median(plain) - run[_USUAL_PULL]) / run[_ALL_ROUNDS]
+        means = self._entered_means(members, aggregate, rows, own[:, _ROUNDS])
+        factors = (
+            self._by_length(own, rows),
+            self._by_work(means, f),
+            self._by_sway(own, rows, aggregate, np.sort(plain)[-1 - f], f),
+            self._by_drift(own, means[1:]),
+        )
+        self._of_members[members], self._opinions[members] = own, opinions_of(np.stack(factors))
+
+    def _learn_axes(self, update: Vector) -> None:
+        """The change from the last update leaves out the site's steady pull."""
+        self._of_run[_OWN_ROUNDS] += 1
+        rounds, change, self._own_update[:] = self._of_run[_OWN_ROUNDS], update - self._own_update, update
+        for axes in self._axes:
+            axes.learn(change, min(rounds, NOISE_ROUNDS))
+        if rounds <= RECENT_ROUNDS or rounds % (NOISE_ROUNDS // 2) == 0:
+            usual = sum(axes.variance for axes in self._axes) / self._fold.width
+            for axes in self._axes:
+                axes.renew(usual)
+
+    def _entered_means(self, members: list[PeerId], aggregate: Vector, pulls: Vector, rounds: Array) -> Vector:
+        """Enters a round into the way and into the mean pulls of its members, and returns these as rows."""
+        places = [0, *(1 + member for member in members)]
+        means, counts = self._means[places], np.append(self._of_run[_ALL_ROUNDS], rounds).astype(np.float32)
+        means += (np.vstack([aggregate, pulls]) - means) / counts[:, None]
+        self._means[places] = means
+        return means
+
+    def _by_length(self, own: Array, pulls: Vector) -> Array:
+        squares = np.sum([axes.squared_lengths(pulls) for axes in self._axes], axis=0)
+        usual = max(_median(squares), _SMALLEST)
+        entry = np.minimum(squares, usual / FACTOR_MIN**2) / usual
+        own[:, _LENGTH] += (entry - own[:, _LENGTH]) / np.minimum(own[:, _ROUNDS], RECENT_ROUNDS)
+        return clipping(np.sqrt(own[:, _LENGTH]), JUDGE_ROOM)
+
+    def _by_work(self, means: Vector, f: int) -> Array:
+        """Only a member's gains count against it, but the usual work has the losses too.
+
+        The peers of a site that wins its classes back all lose. By their gains alone, that site would have no room.
+        """
+        products = np.hstack([axes.products(means) for axes in self._axes])
+        way, work = products[0], products[1:]
+        limit = JUDGE_ROOM * _median(_lengths(work)) + LEAD * len(work) / f * float(_lengths(way))
+        return clipping(_lengths(work.clip(0)), limit)
+
+    def _by_sway(self, own: Array, pulls: Vector, aggregate: Vector, radius: float, f: int) -> Array:
+        """The unit is the radius. The limit includes the aggregate's length, since a slow site pulls back that far."""
+        run, length = self._of_run, float(_lengths(aggregate))
+        if length and radius:
+            entry = np.minimum(np.abs(pulls @ aggregate) / np.float64(length * radius), 1)
+            own[:, _SWAY] += (entry - own[:, _SWAY]) / np.minimum(own[:, _ROUNDS], RECENT_ROUNDS)
+            run[_AGGREGATE] += (min(length / radius, 1) - run[_AGGREGATE]) / min(run[_ALL_ROUNDS], RECENT_ROUNDS)
+        return clipping(own[:, _SWAY], JUDGE_ROOM * np.sort(own[:, _SWAY])[-1 - f] + run[_AGGREGATE])
+
+    def _by_drift(self, own: Array, means: Vector) -> Array:
+        drifts = _lengths(means)
+        head_start = clipping(drifts * own[:, _ROUNDS], HEAD_START * self._of_run[_USUAL_PULL])
+        return np.maximum(clipping(drifts, JUDGE_ROOM * _median(drifts)), head_start)
+
+    def _arrays(self) -> dict[str, NDArray[Any]]:
+        arrays: dict[str, NDArray[Any]] = {"run": self._of_run, "update": self._own_update, "way": self._means[0]}
+        for index, axes in enumerate(self._axes):
+            arrays |= {f"{name}.{index}": getattr(axes, name) for name in ("covariance", "basis", "weights")}
+        for member, name in enumerate(self._names):
+            arrays[f"pull.{name}"] = self._means[1 + member]
+            arrays[f"measures.{name}"] = self._of_members[member]
+            arrays[f"opinion.{name}"] = self._opinions[member : member + 1]
+        return arrays
+
+
+def _median(values: Array) -> float:
+    """Returns the upper median, which lies between the values of two honest members."""
+    return float(np.sort(values)[len(values) // 2])
+
+
+def _lengths(rows: Vector) -> Array:
+    lengths: Array = np.sqrt(np.einsum("...b,...b->...", rows, rows, dtype=np.float64))
+    return lengths
