@@ -9,9 +9,9 @@ in every round. So a judge takes four more measures of each member's clipped pul
 - Their *sway*: the part along the round's aggregate, with which an attacker cancels or steers it.
 - Their *drift*: the length of their mean over the whole run. Much of an honest pull is noise, which does not add up.
 
-Each limit follows from the measure of a usual member, and a factor shortens a pull to its limit and no further. So a
-site that an attacker opposes keeps the force of a usual member. Each judge has its own secret `Fold`, and its own
-rounding. Only the `verdict` on the stated opinions is common to all nodes.
+Each limit follows from the measure of a usual member. A factor shortens a pull to its limit, and only work costs more.
+So a site that an attacker holds back keeps the force of a usual member. Each judge has its own secret `Fold`, and its
+own rounding. Only the `verdict` on the stated opinions is common to all nodes.
 """
 
 from collections.abc import Sequence
@@ -21,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.aggregation.gradient_sizes import Codes
+from p2pnode.aggregation.huber import group_pulls
 from p2pnode.aggregation.reproducible import Array, clipping
 from p2pnode.arrays.vectors import Vector
 from p2pnode.defence.stages.accounts import FACTOR_MIN, opinions_of
@@ -62,6 +63,19 @@ def judge_bytes(length: int, members: int) -> int:
     return 4 * (members + 2 + 2 * COLUMNS // ROWS) * min(length, _USUAL_MATRICES * ROWS * COLUMNS)
 
 
+class _Groups:
+    """Adds to each member's measure those of the f−1 others that pull most its way, so that colluders share a limit."""
+
+    def __init__(self, pulls: Vector, f: int) -> None:
+        self._f = f
+        if f > 1:
+            units = pulls / np.maximum(_lengths(pulls), _SMALLEST)[:, None]
+            self._cosines = (units @ units.T).clip(0) * (1 - np.eye(len(pulls)))
+
+    def __call__(self, measures: Array) -> Array:
+        return group_pulls(self._cosines, measures, self._f) if self._f > 1 else measures
+
+
 class Judge(JudgeState):
     """One node's measures of all members. Those of a member change only in rounds that aggregate its update.
 
@@ -99,11 +113,12 @@ class Judge(JudgeState):
         run[_ALL_ROUNDS] += 1
         run[_USUAL_PULL] += (_median(plain) - run[_USUAL_PULL]) / run[_ALL_ROUNDS]
         means = self._entered_means(members, aggregate, rows, own[:, _ROUNDS])
+        groups = _Groups(means[1:], f)
         factors = (
-            self._by_length(own, rows),
-            self._by_work(means, f),
+            self._by_length(own, rows, _Groups(rows, f)),
+            self._by_work(means, groups, f),
             self._by_sway(own, rows, aggregate, np.sort(plain)[-1 - f], f),
-            self._by_drift(own, means[1:]),
+            self._by_drift(own, groups(_lengths(means[1:]))),
         )
         self._of_members[members], self._opinions[members] = own, opinions_of(np.stack(factors))
 
@@ -126,22 +141,23 @@ class Judge(JudgeState):
         self._means[places] = means
         return means
 
-    def _by_length(self, own: Array, pulls: Vector) -> Array:
-        squares = np.sum([axes.squared_lengths(pulls) for axes in self._axes], axis=0)
+    def _by_length(self, own: Array, pulls: Vector, groups: _Groups) -> Array:
+        squares = np.square(groups(np.sqrt(np.sum([axes.squared_lengths(pulls) for axes in self._axes], axis=0))))
         usual = max(_median(squares), _SMALLEST)
         entry = np.minimum(squares, usual / FACTOR_MIN**2) / usual
         own[:, _LENGTH] += (entry - own[:, _LENGTH]) / np.minimum(own[:, _ROUNDS], RECENT_ROUNDS)
         return clipping(np.sqrt(own[:, _LENGTH]), JUDGE_ROOM)
 
-    def _by_work(self, means: Vector, f: int) -> Array:
+    def _by_work(self, means: Vector, groups: _Groups, f: int) -> Array:
         """Only a member's gains count against it, but the usual work has the losses too.
 
         The peers of a site that wins its classes back all lose. By their gains alone, that site would have no room.
+        The square makes it useless to exceed the limit. It spares a site that loses ground, which has no gains.
         """
         products = np.hstack([axes.products(means) for axes in self._axes])
         way, work = products[0], products[1:]
-        limit = JUDGE_ROOM * _median(_lengths(work)) + LEAD * len(work) / f * float(_lengths(way))
-        return clipping(_lengths(work.clip(0)), limit)
+        limit = JUDGE_ROOM * _median(groups(_lengths(work))) + LEAD * len(work) * float(_lengths(way))
+        return np.square(clipping(groups(_lengths(work.clip(0))), limit))
 
     def _by_sway(self, own: Array, pulls: Vector, aggregate: Vector, radius: float, f: int) -> Array:
         """The unit is the radius. The limit includes the aggregate's length, since a slow site pulls back that far."""
@@ -152,8 +168,7 @@ class Judge(JudgeState):
             run[_AGGREGATE] += (min(length / radius, 1) - run[_AGGREGATE]) / min(run[_ALL_ROUNDS], RECENT_ROUNDS)
         return clipping(own[:, _SWAY], JUDGE_ROOM * np.sort(own[:, _SWAY])[-1 - f] + run[_AGGREGATE])
 
-    def _by_drift(self, own: Array, means: Vector) -> Array:
-        drifts = _lengths(means)
+    def _by_drift(self, own: Array, drifts: Array) -> Array:
         head_start = clipping(drifts * own[:, _ROUNDS], HEAD_START * self._of_run[_USUAL_PULL])
         return np.maximum(clipping(drifts, JUDGE_ROOM * _median(drifts)), head_start)
 
