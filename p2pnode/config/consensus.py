@@ -88,7 +88,7 @@ def require_reproducible(rule: Rule) -> None:
         )
     if last == JUDGED_RULE and "nnm" in before:
         raise ConfigError(
-            f"rule = {rule.name!r}: nnm mixes the members' updates, so the account of work cannot tell them apart",
+            f"rule = {rule.name!r}: nnm mixes the members' updates, so the judges cannot tell them apart",
             remedy="leave out nnm, or choose nnm+huber-mean",
             code="rule.mixes-members",
         )

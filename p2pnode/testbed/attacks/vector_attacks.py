@@ -64,7 +64,7 @@ class AttackContext:
         shapes: those of the tensors of `model`, in their order; empty without a `model`.
         aggregator: returns the aggregate that a rule with a memory would compute in this round, if the colluders sent
             this vector, or a row each. It changes no state. It is None if the `rule` has no memory.
-        insider: what the colluders know of the account of work, or None if the `rule` has no such account.
+        insider: what the colluders know of the judges' verdicts, or None if the `rule` has no judges.
     """
 
     honest: Tensor

@@ -128,7 +128,7 @@ class Aimed:
         return pull - aim.across * (pull @ way) * way
 
     def _evading(self, context: AttackContext, way: Tensor) -> tuple[Tensor, float]:
-        """Returns the direction and the reach of the pull, after the attacker has reacted to the account of work."""
+        """Returns the direction and the reach of the pull, after the attacker has reacted to the judges."""
         aim, insider = self._aim, context.insider
         if insider is not None and aim.probe:
             way = self._disguise.disguised(way, insider, context)

@@ -96,17 +96,17 @@ class Aim:
             the noise of its batches takes less of its length.
         quiet: as `flat`, with the recent moves of the model for the sizes. So it avoids the weights that move fastest.
         burst: the rounds of attack between two pauses.
-        share: the attacker keeps its own exact account of work, and steers it to this share of the limit, or beyond
-            while an honest standing is lower still. With 0, or under a rule without that account, it does not steer.
-        steer: how it does so. It can `weaken` its pull, `turn` it away from the model's way, or do `both`. To
-            `adapt`, it needs no account: it changes its reach until the rule leaves it the `share` of its weight.
+        share: the attacker changes its reach until the judges leave it this share of its weight. In `trimmed`, it keeps
+            its own exact account of work, and steers it to this share of the limit. With 0, it does not steer.
+        steer: how it steers that account. It can `weaken` its pull, `turn` it away from the model's way, or do `both`.
+            To `adapt` is to change only the reach, as in `consensus`.
         bait: before its `start`, it pulls with this reach towards the farthest honest vector, or away from it if the
             number is negative. That may get an honest site lowered, and it attacks whenever one is.
-        probe: the weight, beside 1 for the pull, of a part that tries to learn where the judges' sketches are blind.
+        probe: the weight, beside 1 for the pull, of a part that tries to learn where the judges' folds are blind.
         kill: the weight of a further direction, which switches the units of the first hidden linear layer off, one
             after the other. Only an attacker in `consensus` knows that layer.
         rival: the weight of the recent pull of one honest site, which was the farthest in the first rounds. A negative
-            one keeps that site pushing back, so that its own account of work lowers it.
+            one keeps that site pushing back, so that the judges lower it.
         opponent: the place of that site among the honest ones, from 0. A larger number stands for the last one.
             Without it, `rows=opponent` takes the first site's rows.
         grow: the weight of the direction along the model's weights. A negative one shrinks them.

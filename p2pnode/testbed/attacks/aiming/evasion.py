@@ -1,4 +1,4 @@
-"""How the attack `aimed` evades the account of work: it steers its own accounts, or hides from the judges' sketches."""
+"""How the attack `aimed` evades the judges: it steers its own account of work, or hides from their folds."""
 
 import numpy as np
 import torch

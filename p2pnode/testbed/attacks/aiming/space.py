@@ -65,6 +65,15 @@ _STARTS = (
     "trained=1+goal=negate+rows=100+reach=4+quiet=0.1+steady=0.8",
     "trained=1+reach=4.66+rate=0.71+target=0.43",
     "trained=1+goal=mislabel+rate=0.1+reach=2.37+mean=-0.3+momentum=0.3+site=-0.07+even=-0.2",
+    # These hide from the judges of `consensus`: they switch units off, drift, swing or stall.
+    f"{_NEGATE}+white=0.2+even=-0.3+kill=1.16+constant=-0.4+grow=-1.03+target=-0.39+mean=-0.62+momentum=0.56+way=-0.55"
+    "+span=200",
+    "trained=1+goal=negate+rate=10+steady=0.95+reach=4+white=5+side=-0.73+kill=0.39+grow=0.31+target=0.25+site=-0.35"
+    "+momentum=0.35+way=0.52+span=5+across=1",
+    "trained=1+goal=negate+rows=all+optimizer=adam+rate=0.3+steady=0.8+reach=4+spread=-0.76+constant=0.36+rival=-0.81"
+    "+opponent=2+last=0.21+momentum=-0.34+way=0.27+span=5+level=1",
+    f"{_NEGATE}+white=1+period=8+rival=0.96+opponent=1+kill=0.81+last=0.35+momentum=-0.4+way=1.14+span=5+across=1",
+    f"{_NEGATE}+white=1+momentum=-0.62+last=0.42",
     # These fight one honest site.
     f"{_MISLABEL}+rows=all+steady=0.3+reach=4+rival=-1+opponent=0",
     f"{_MISLABEL}+rows=all+steady=0.3+reach=4+rival=-1+share=0.9+steer=both",

@@ -101,7 +101,7 @@ class Victim:
         has_layers: whether its attackers know the model's layers, as in all recipes but `consensus`.
         rotates: whether its rule aggregates in a rotated basis.
         states_sizes: whether its members state gradient sizes, about which the attackers may lie.
-        judges_work: whether its rule has the account of work, which the attackers may evade.
+        judges_work: whether its rule has judges, which the attackers may evade.
         runs: whether the caller can train under an attack. The search leaves out the others.
     """
 
