@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.console import Console
@@ -25,8 +25,6 @@ from p2pnode.errors import ConfigError, P2PNodeError
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-Item = TypeVar("Item")
-Row = TypeVar("Row", bound="DataclassInstance")
 
 Quick = Annotated[bool, typer.Option("--quick", help="Measure in seconds: small sizes, few repeats.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")]
@@ -171,7 +169,7 @@ def run_length(gradient_steps: int, slices: int) -> int:
     return gradient_steps + (slices if slices > 1 else 0)
 
 
-def report(rows: Iterable[Row], as_json: bool, title: str, *columns: str) -> None:
+def report[Row: DataclassInstance](rows: Iterable[Row], as_json: bool, title: str, *columns: str) -> None:
     """Print each row as JSON as soon as it is measured, or tables of all rows at the end.
 
     Args:
@@ -218,7 +216,7 @@ def _cell(value: object) -> str:
             return escape(str(value))
 
 
-def tracked(items: Sequence[Item], describe: Callable[[Item], str] = str) -> Iterator[Item]:
+def tracked[Item](items: Sequence[Item], describe: Callable[[Item], str] = str) -> Iterator[Item]:
     """Yield the items, and show the progress on stderr: a bar in a terminal, else a line from time to time."""
     console, printed = Console(stderr=True), time.monotonic()
     with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:

@@ -32,14 +32,14 @@ Source: Castro and Liskov, "Practical Byzantine fault tolerance", 1999, and Buch
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Digest, PeerId, Signature, SigningRequest, Verify
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.votes import (
-    C,
     Commit,
+    Decidable,
     Decision,
     Prepare,
     Prepared,
@@ -65,11 +65,8 @@ class NewOffer(Protocol):
     def change(self) -> Any: ...  # noqa: ANN401  the bound of a type variable cannot be generic
 
 
-N = TypeVar("N", bound=NewOffer)
-
-
 @dataclass(frozen=True, slots=True)
-class Votes(Generic[C]):
+class Votes[C: Decidable]:
     """The voting state that a member must store on disk to stay safe after a crash, besides what its signer stores.
 
     Args:
@@ -102,17 +99,17 @@ class StartTimer:
     seconds: float
 
 
-Vote: TypeAlias = Wish | Renewal[C] | Prepare | Commit[C] | Decision[C]
+type Vote[C: Decidable] = Wish | Renewal[C] | Prepare | Commit[C] | Decision[C]
 """The messages that every kind of ballots uses. Only the leader's new offer differs between the kinds."""
 
-Said: TypeAlias = Vote[C] | N | StartTimer
+type Said[C: Decidable, N: NewOffer] = Vote[C] | N | StartTimer
 """An output of the ballots: a message for all other members, or a timer to start."""
 
-_Vote: TypeAlias = tuple[int, Digest, Signature]
+type _Vote = tuple[int, Digest, Signature]
 """One member's vote: the ballot, the digest of the change, and the member's signature."""
 
 
-class Ballots(ABC, Generic[C, N]):
+class Ballots[C: Decidable, N: NewOffer](ABC):
     """One member's part in a Byzantine consensus on one value, with prepare and commit votes under rotating leaders.
 
     A subclass defines which values may be offered, and calls `_vote` after each input.
@@ -188,7 +185,7 @@ class Ballots(ABC, Generic[C, N]):
         """
         return OFFER_SHARE * self._seconds()
 
-    def _leave(self, ballots: range) -> None:
+    def _leave(self, ballots: range) -> None:  # noqa: B027
         """Takes note of the undecided ballots that the member leaves, before the timers of the next one start."""
 
     def _sign(self, request: SigningRequest) -> Signature | None:

@@ -167,14 +167,14 @@ class Offer:
 
 
 if TYPE_CHECKING:
-    Prepared: TypeAlias = votes.Prepared[Change]
-    Renewal: TypeAlias = votes.Renewal[Change]
-    Commit: TypeAlias = votes.Commit[Change]
-    Decision: TypeAlias = votes.Decision[Change]
+    Prepared: TypeAlias = votes.Prepared[Change]  # noqa: UP040
+    Renewal: TypeAlias = votes.Renewal[Change]  # noqa: UP040
+    Commit: TypeAlias = votes.Commit[Change]  # noqa: UP040
+    Decision: TypeAlias = votes.Decision[Change]  # noqa: UP040
 else:  # At run time these must be plain classes, because `isinstance` rejects subscripted generics.
     Prepared, Renewal, Commit, Decision = votes.Prepared, votes.Renewal, votes.Commit, votes.Decision
 
-ChangeMessage: TypeAlias = Approval | Stop | Wish | Offer | Renewal | Prepare | Commit | Decision
+ChangeMessage = Approval | Stop | Wish | Offer | Renewal | Prepare | Commit | Decision
 
 
 def are_close(steps: Sequence[int], committee: Committee, spread: int = STOP_SPREAD_MAX) -> bool:

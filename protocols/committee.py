@@ -255,7 +255,7 @@ class Bound:
         least = self.least(committee.f)
         return least is not None and committee.n >= least
 
-    def stricter(self, other: "Bound") -> "Bound":
+    def stricter(self, other: Bound) -> Bound:
         """Returns the widest bound that implies both this bound and `other`. It keeps this bound's source."""
         if self.factor is None or other.factor is None:
             return replace(self, factor=None, offset=0)

@@ -4,7 +4,6 @@ A protocol's whole output is an ordered list of effects. The *origin* of a vecto
 """
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import Digest, Header, PeerId, Signature, SignedHeader, Slot
@@ -104,8 +103,8 @@ class WitnessReport:
     delivered: tuple[PeerId, ...]
 
 
-BroadcastMessage: TypeAlias = Proposal | Echo | Certificate | UncertifiedHeader | HeaderEcho | Ready
-Message: TypeAlias = BroadcastMessage | WitnessReport
+BroadcastMessage = Proposal | Echo | Certificate | UncertifiedHeader | HeaderEcho | Ready
+Message = BroadcastMessage | WitnessReport
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,4 +220,4 @@ class ReportFault:
     evidence: Equivocation | None = None
 
 
-Effect: TypeAlias = Send | SendAll | SendVector | AcceptVector | FetchVector | Deliver | Aggregate | ReportFault
+type Effect = Send | SendAll | SendVector | AcceptVector | FetchVector | Deliver | Aggregate | ReportFault

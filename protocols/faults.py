@@ -30,7 +30,7 @@ class Equivocation:
     second: SignedHeader
 
     @classmethod
-    def of(cls, one: SignedHeader, other: SignedHeader) -> "Equivocation":
+    def of(cls, one: SignedHeader, other: SignedHeader) -> Equivocation:
         """Returns the proof that consists of two conflicting signed headers, which may be given in any order."""
         return cls(*sorted((one, other), key=_statement))
 

@@ -8,7 +8,7 @@ import struct
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple, NewType, Protocol, TypeAlias
+from typing import NamedTuple, NewType, Protocol
 
 PeerId = NewType("PeerId", int)
 """A member's index in the genesis, 0 … n−1."""
@@ -90,11 +90,11 @@ class Header:
             self.network, self.origin, slot.step, slot.exchange, slot.sub_round, self.dtype, self.length, self.digest
         )
 
-    def proposal(self) -> "SigningRequest":
+    def proposal(self) -> SigningRequest:
         """Returns the statement that the origin signs to say that this is its only vector for the slot."""
         return self._proposal
 
-    def echo(self) -> "SigningRequest":
+    def echo(self) -> SigningRequest:
         """Returns the statement that a member signs to say that it holds this header's vector.
 
         By it, the member also promises to echo no other header of this origin and slot.
@@ -104,11 +104,11 @@ class Header:
     # The two statements are cached, because each message of a broadcast needs one of them again.
 
     @cached_property
-    def _proposal(self) -> "SigningRequest":
+    def _proposal(self) -> SigningRequest:
         return SigningRequest(self.slot.step, f"proposal {self.slot.slot_key}", self._statement(_PROPOSAL_DOMAIN))
 
     @cached_property
-    def _echo(self) -> "SigningRequest":
+    def _echo(self) -> SigningRequest:
         return SigningRequest(self.slot.step, f"echo {self.origin} {self.slot.slot_key}", self._statement(_ECHO_DOMAIN))
 
 
@@ -156,7 +156,7 @@ class Signer(Protocol):
 BATCH_MAX = 8
 """The most statements that one signature covers. Larger batches would make certificates longer, and save little."""
 
-SignBatch: TypeAlias = Callable[[list[SigningRequest]], None]
+type SignBatch = Callable[[list[SigningRequest]], None]
 """A function that signs several statements at once, so that the next calls of `Signer.sign` find them signed."""
 
 

@@ -12,15 +12,11 @@ One generic test suite (`tests/laws`) checks six laws for each protocol:
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import Effect, ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import Digest, Header, PeerId, Signer, SigningRequest, Slot, Verify
-
-Input = TypeVar("Input")
-Message = TypeVar("Message")
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +49,7 @@ class Context:
         return (header.network, header.dtype, header.length) == (self.network, self.dtype, self.length)
 
 
-class Protocol(ABC, Generic[Input, Message]):
+class Protocol[Input, Message](ABC):
     """The base class of one member's instance of a protocol: a state machine that turns each input into effects."""
 
     def __init__(self, party: Context) -> None:

@@ -33,7 +33,6 @@ The stops are this project's own design. `docs/specification/proofs.md` has the 
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from p2pnode.protocols.ballots import Ballots, BallotTimer, StartTimer, Votes
 from p2pnode.protocols.change import (
@@ -123,7 +122,7 @@ class Decided:
     decision: Decision
 
 
-ChangeEffect: TypeAlias = SendChange | Remember | StartTimer | Decided | ReportFault
+type ChangeEffect = SendChange | Remember | StartTimer | Decided | ReportFault
 
 
 class Reconfiguration(Ballots[Change, Offer]):

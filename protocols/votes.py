@@ -9,14 +9,14 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Generic, Protocol, TypeAlias, TypeVar
+from typing import Protocol
 
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import STEP_MAX, Digest, PeerId, Signature, SigningRequest, Verify
 
 _INTEGER = struct.Struct(">Q")
 
-Signatures: TypeAlias = tuple[tuple[PeerId, Signature], ...]
+type Signatures = tuple[tuple[PeerId, Signature], ...]
 """Pairs of a member and its signature, in strictly increasing order of the members, so that none counts twice."""
 
 
@@ -25,9 +25,6 @@ class Decidable(Protocol):
 
     @property
     def digest(self) -> Digest: ...
-
-
-C = TypeVar("C", bound=Decidable)
 
 
 def prepare(network: bytes, ballot: int, digest: Digest) -> SigningRequest:
@@ -55,7 +52,7 @@ def _vote(phase: str, network: bytes, ballot: int, digest: Digest) -> SigningReq
 
 
 @dataclass(frozen=True, slots=True)
-class Prepared(Generic[C]):
+class Prepared[C: Decidable]:
     """The proof that a quorum voted to prepare this change in this ballot. No other change of that ballot has one."""
 
     ballot: int
@@ -79,7 +76,7 @@ class Wish:
 
 
 @dataclass(frozen=True, slots=True)
-class Renewal(Generic[C]):
+class Renewal[C: Decidable]:
     """The offer by which a leader asks all members to prepare again what a quorum prepared in an earlier ballot."""
 
     ballot: int
@@ -104,7 +101,7 @@ class Prepare:
 
 
 @dataclass(frozen=True, slots=True)
-class Commit(Generic[C]):
+class Commit[C: Decidable]:
     """A member's second vote in a ballot, sent to all others: it has locked the change that a quorum prepared.
 
     The message carries that quorum's proof, so that the next leader learns of the lock.
@@ -115,7 +112,7 @@ class Commit(Generic[C]):
 
 
 @dataclass(frozen=True, slots=True)
-class Decision(Generic[C]):
+class Decision[C: Decidable]:
     """The proof that a change is decided: the commit votes of a quorum for this change in this ballot.
 
     A member sends it to all others, and to each peer on a new link. Anyone who has the genesis can check it with
@@ -127,7 +124,7 @@ class Decision(Generic[C]):
     signatures: Signatures
 
 
-def verify_decision(decision: Decision[C], network: bytes, committee: Committee, verify: Verify) -> bool:
+def verify_decision[C: Decidable](decision: Decision[C], network: bytes, committee: Committee, verify: Verify) -> bool:
     """Returns whether an echo quorum has validly signed commit votes for the decision's change and ballot.
 
     No decision for another change can pass this check under the same `network`, unless more than f members are

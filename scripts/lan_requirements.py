@@ -132,7 +132,7 @@ def _is_package(file: Path) -> bool:
         else:
             with tarfile.open(file) as archive:
                 names = archive.getnames()
-    except (OSError, EOFError, tarfile.TarError, zipfile.BadZipFile):
+    except OSError, EOFError, tarfile.TarError, zipfile.BadZipFile:
         return False
     return any(Path(name).name in _OF_A_PROJECT and len(Path(name).parts) <= 2 for name in names)
 

@@ -31,7 +31,7 @@ _LOADED = re.compile(r"""<(?:script|link|img|iframe)\b[^>]*?\b(?:src|href)=["']?
 _LANGUAGES = {".md": "markdown", ".py": "python", ".toml": "toml", ".yaml": "yaml", ".yml": "yaml", ".json": "json"}
 
 
-def on_files(files: Files, config: "MkDocsConfig") -> Files:
+def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the pages outside docs/, and each source file that a page links to."""
     for path, uri in PAGES.items():
         files.append(File.generated(config, uri, content=(ROOT / path).read_text(encoding="utf-8")))
@@ -41,7 +41,7 @@ def on_files(files: Files, config: "MkDocsConfig") -> Files:
     return files
 
 
-def on_page_markdown(markdown: str, page: "Page", config: "MkDocsConfig", files: Files) -> str:
+def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
     """Rewrite the links of a page for the site."""
     uri = page.file.src_uri
     if uri.startswith(f"{SOURCE}/"):
@@ -55,7 +55,7 @@ def on_page_markdown(markdown: str, page: "Page", config: "MkDocsConfig", files:
     return _LINK.sub(moved, markdown)
 
 
-def on_post_page(output: str, page: "Page", config: "MkDocsConfig") -> str:
+def on_post_page(output: str, page: Page, config: MkDocsConfig) -> str:
     """Refuse a page that loads anything from another machine."""
     outside = _LOADED.search(output)
     if outside is not None:

@@ -56,7 +56,7 @@ def measure(seeds: range) -> Iterator[Row]:
         yield Row(name, len(chosen), *chosen.mean(axis=0).tolist())
 
 
-def draw(seed: int) -> "Table":
+def draw(seed: int) -> Table:
     """Draws a table with correlated columns. Each site has its own level of the outcome."""
     from benchmarks.estimates.tables import outcome_of, table_of
 
@@ -67,7 +67,7 @@ def draw(seed: int) -> "Table":
     return table_of(f"seed {seed}", kind, sites, columns, outcome_of(kind, predictor, random, visits=1000))
 
 
-def terms_of(table: "Table", *, lies: bool) -> "list[TermJson]":
+def terms_of(table: Table, *, lies: bool) -> list[TermJson]:
     """Runs the study as nodes would, and returns its table of estimates. The liar takes the last site's place."""
     from benchmarks.estimates.in_process import study_of
     from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
@@ -75,7 +75,7 @@ def terms_of(table: "Table", *, lies: bool) -> "list[TermJson]":
     return EstimatesTable(table.schema, study_of(table, lies=lies)).terms()
 
 
-def _outcomes(table: "Table") -> list[float]:
+def _outcomes(table: Table) -> list[float]:
     honest, attacked = terms_of(table, lies=False), terms_of(table, lies=True)
     covered = [_contains(term, effect) for term, effect in zip(honest, EFFECTS.values(), strict=True)]
     findings = [
@@ -85,5 +85,5 @@ def _outcomes(table: "Table") -> list[float]:
     return [*findings[0], *findings[1], float(np.mean(covered))]
 
 
-def _contains(term: "TermJson", value: float) -> bool:
+def _contains(term: TermJson, value: float) -> bool:
     return term["interval"] is not None and term["interval"][0] <= value <= term["interval"][1]

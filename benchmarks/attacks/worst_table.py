@@ -91,7 +91,7 @@ def examine(seed: int, tries: int, *, masks: bool = False) -> Finding:
     return Finding(study.table.kind, reverses, marks, farthest, distance, rounds, intervals)
 
 
-def _of_intervals(study: "UnlikeSites", outcomes: "Sequence[Outcome]", seed: int) -> Intervals:
+def _of_intervals(study: UnlikeSites, outcomes: Sequence[Outcome], seed: int) -> Intervals:
     """The liar brings the worst table that the search has found, or at every second seed runs `false-findings`."""
     from benchmarks.attacks.false_findings import terms_of
 

@@ -71,7 +71,7 @@ class NetworkPlan:
         """Returns the index of the site with the fault, if there is one."""
         return next((index for index, site in enumerate(self.sites) if site.fault), None)
 
-    def without_fault(self) -> "NetworkPlan":
+    def without_fault(self) -> NetworkPlan:
         return replace(self, sites=tuple(replace(site, fault=None, factor=1.0, attack=None) for site in self.sites))
 
 

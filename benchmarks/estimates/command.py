@@ -103,7 +103,7 @@ def _hard_cases() -> Iterator[Row]:
         yield _row(case.table.name, [(comparison, results)])
 
 
-def _in_process(table: "Table") -> tuple["Comparison", "Results"]:
+def _in_process(table: Table) -> tuple[Comparison, Results]:
     """If small cells withhold rows, the estimates are compared once more, with sites that withhold none for that."""
     from benchmarks.estimates.comparison import Comparison
     from benchmarks.estimates.in_process import results_of
@@ -117,7 +117,7 @@ def _in_process(table: "Table") -> tuple["Comparison", "Results"]:
     return comparison, results
 
 
-def _on_nodes(networks: Iterable["Network"]) -> Iterator[Row]:
+def _on_nodes(networks: Iterable[Network]) -> Iterator[Row]:
     from benchmarks.estimates.real_nodes import run
 
     for network in tracked(list(networks), lambda one: one.name):
@@ -128,7 +128,7 @@ def _on_nodes(networks: Iterable["Network"]) -> Iterator[Row]:
         yield _row(network.name, [(comparison, results)], summary["seconds"], peaks)
 
 
-def _list_misses(name: str, comparison: "Comparison") -> None:
+def _list_misses(name: str, comparison: Comparison) -> None:
     for kind in "wrong", "needless", "unchecked":
         for line in getattr(comparison, kind):
             typer.echo(f"{kind}: {name}: {line}", err=True)
@@ -136,7 +136,7 @@ def _list_misses(name: str, comparison: "Comparison") -> None:
 
 def _row(
     name: str,
-    found: list[tuple["Comparison", "Results"]],
+    found: list[tuple[Comparison, Results]],
     seconds: float | None = None,
     peak_mib: dict[str, float | None] | None = None,
 ) -> Row:

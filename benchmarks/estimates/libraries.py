@@ -173,7 +173,7 @@ def _statsmodels(table: Table, z: Numbers, errors: str) -> Any:  # noqa: ANN401 
             fit = sm.GLM(y, z, family, exposure=exposure).fit(tol=1e-10, **options)
         low, high = np.reshape(fit.conf_int(), (-1, 2)).T
         return [fit.params.T.ravel(), fit.bse.T.ravel(), low, high, fit.pvalues.T.ravel()]
-    except (ValueError, np.linalg.LinAlgError):
+    except ValueError, np.linalg.LinAlgError:
         return np.full((5, max(1, len(table.schema.row_columns[-1].classes) - 1) * z.shape[1]), np.nan)
 
 
@@ -190,7 +190,7 @@ def _cox(table: Table, z: Numbers, errors: str) -> Any:  # noqa: ANN401  five ar
             tight = {"precision": 1e-9, "r_precision": 1e-14, "step_size": 1.0, "max_steps": 30}
             summary = CoxPHFitter().fit(rows, "time", "y", strata=["site"], fit_options=tight).summary
             return summary[["coef", "se(coef)", "coef lower 95%", "coef upper 95%", "p"]].to_numpy().T
-        except (ConvergenceError, ConvergenceWarning):
+        except ConvergenceError, ConvergenceWarning:
             pass
     process = _r_process()
     assert process.stdin is not None
@@ -207,7 +207,7 @@ def _cox(table: Table, z: Numbers, errors: str) -> Any:  # noqa: ANN401  five ar
 
 
 @cache
-def _r_process() -> "subprocess.Popen[str]":
+def _r_process() -> subprocess.Popen[str]:
     """Starts R, which answers each file's name with its fit. It ends with this process, which closes its input."""
     command = ["Rscript", "-e", _COXPH.strip()]
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)

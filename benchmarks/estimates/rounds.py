@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from functools import cache
 from types import SimpleNamespace
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 import numpy as np
 
@@ -31,7 +31,7 @@ from p2pnode.sitedata.tables.regression.model_fit import ModelFit
 from p2pnode.sitedata.tables.regression.site_model import SiteModel
 from p2pnode.testbed.simulation.scenario import training_settings
 
-Lie: TypeAlias = Callable[[Any, np.ndarray, Sequence[np.ndarray]], None]
+type Lie = Callable[[Any, np.ndarray, Sequence[np.ndarray]], None]
 """It gets the rounds, what the last site would send, and what the honest ones send. It changes the second in place."""
 
 _TRAINING: Any = SimpleNamespace(takes_one_step=lambda: True, learner=SimpleNamespace(computing=nullcontext()))

@@ -30,7 +30,7 @@ class Effects:
     errors: Numbers
 
     @classmethod
-    def of(cls, table: Table, scaler: Scaler) -> "Effects":
+    def of(cls, table: Table, scaler: Scaler) -> Effects:
         schema, sites = table.schema, [site.without_blur() for site in site_models(table, scaler)]
         fit = fit_in_one_place(schema, sites, np.zeros(coefficients_of(schema), np.float32))
         of_terms = _in_own_units(table, scaler)

@@ -89,7 +89,7 @@ class Schedule:
         return len(self.sites) + self.f
 
     @property
-    def calm(self) -> "Schedule":
+    def calm(self) -> Schedule:
         """Returns the same sites without pauses, beside attackers that withhold nothing."""
         return replace(self, rules=(), sites=tuple(replace(one, pauses_in=None, pause=0.0) for one in self.sites))
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
 from statistics import fmean
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import torch
 import typer
@@ -50,7 +50,7 @@ ATTACKS = (
 
 OURS, MEAN = RULES = "Aggregator", "Average"
 
-Rule: TypeAlias = Callable[[Sequence[Tensor], Tensor], Tensor]
+type Rule = Callable[[Sequence[Tensor], Tensor], Tensor]
 """It returns the next model for the updates and the present model."""
 
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
-from typing import Annotated, TypeAlias, cast
+from typing import Annotated, cast
 
 import torch
 import typer
@@ -104,7 +104,7 @@ class Row:
     agree: bool
 
 
-Side: TypeAlias = Callable[[Run, Callable[[], None]], float]
+type Side = Callable[[Run, Callable[[], None]], float]
 """A side trains, calls the function after each step, and returns the final accuracy."""
 
 

@@ -76,7 +76,7 @@ class Usage(NamedTuple):
             each.append([*((b - a) / len(later) for a, b in zip(first, later[-1], strict=True)), meter["peak"]])
         return cls(*map(statistics.fmean, zip(*each, strict=True)))
 
-    def beyond(self, plain: "Usage") -> "Usage":
+    def beyond(self, plain: Usage) -> Usage:
         """Without the CPU time and the memory of a plain loop. The clock stays that of the whole round."""
         return Usage(self.clock_s, self.cpu_s - plain.cpu_s, self.user_s - plain.user_s, self.peak - plain.peak)
 

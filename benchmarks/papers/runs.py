@@ -53,7 +53,7 @@ class Paper:
         return self.file.stem
 
     @classmethod
-    def read(cls, file: Path) -> "Paper":
+    def read(cls, file: Path) -> Paper:
         """Raises a `ConfigError` if the file is not valid."""
         tables = read_toml(file, "name the file of a paper")
         benchmark = check(Benchmark, tables["benchmark"], file) if "benchmark" in tables else None

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeAlias, TypedDict, Unpack
+from typing import TypedDict, Unpack
 
 import torch
 from torch import Tensor, nn
@@ -26,7 +26,7 @@ from p2pnode.testbed.harness.lockstep import Colluders, run_in_lockstep
 from p2pnode.testbed.harness.masked import MaskedConsensus
 from p2pnode.training.parameters.normalisation import load_statistics, norm_layers, running_statistics
 
-Watch: TypeAlias = Callable[[int, Tensor], None]
+type Watch = Callable[[int, Tensor], None]
 """It gets the optimizer steps that each site has taken, and the exchanged weights, after each round."""
 
 

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any
 
 import torch
 import typer
@@ -31,7 +31,7 @@ from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
 from p2pnode.updates.payload import Claim
 
-Data: TypeAlias = tuple[Tensor, Tensor]
+type Data = tuple[Tensor, Tensor]
 
 SITES, F, SAMPLES, LOCAL_STEPS = 5, 1, 100, 10
 

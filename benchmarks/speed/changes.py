@@ -74,12 +74,12 @@ def measure_changes(
     report(rows, as_json, "A network that changes while it learns")
 
 
-def _rest(consortium: "Consortium", steps: int) -> int:
+def _rest(consortium: Consortium, steps: int) -> int:
     consortium.found(steps)
     return 0
 
 
-def _change(consortium: "Consortium", steps: int) -> int:
+def _change(consortium: Consortium, steps: int) -> int:
     """Decide a change after every eighth of the steps, up to the half. Returns how many there were."""
     extension = steps // 4
     consortium.found(steps - extension)

@@ -84,13 +84,13 @@ class NearEnd(LinkEnd):
         """Done at the next message of the far end, which sends the first when it is connected."""
         self._vector: asyncio.Future[None] = self._new_future()
 
-    def ask(self, command: bytes) -> "asyncio.Future[None]":
+    def ask(self, command: bytes) -> asyncio.Future[None]:
         """Send a command that the far end answers."""
         self.answer = self._new_future()
         self.control.send(command)
         return self.answer
 
-    def request(self, connection: bytes) -> "asyncio.Future[None]":
+    def request(self, connection: bytes) -> asyncio.Future[None]:
         """Request the vector over the link or the bare connection."""
         self._vector = self._new_future()
         self.control.send(connection)

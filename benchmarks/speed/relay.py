@@ -141,7 +141,7 @@ def _relay(connections: int) -> Iterator[tuple[int, RelayUrl]]:
 
 
 @contextmanager
-def _process(*command: str) -> Iterator["subprocess.Popen[str]"]:
+def _process(*command: str) -> Iterator[subprocess.Popen[str]]:
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import Tensor
 from torch.utils.data import DataLoader
@@ -18,7 +18,7 @@ VERSION = "0.0.11"
 LIBRARY = Path(sys.prefix) / f"byzfl-{VERSION}"
 """ByzFL is installed here without its dependencies. The folder is not on the path, so no other command sees it."""
 
-Party: TypeAlias = Any
+type Party = Any
 """A client or the server. ByzFL has no annotations."""
 
 

@@ -101,7 +101,7 @@ class EmulatedPeers:
         at = self._offsets[digest]
         return self._array[at : at + self.length]
 
-    def request(self, peer: "Peer", digest: Digest) -> None:
+    def request(self, peer: Peer, digest: Digest) -> None:
         """Deliver another emulated peer's vector as soon as the measured node has it."""
         if digest in self._delivered or not self._echoes:
             peer.schedule(VectorReceived(digest))

@@ -12,7 +12,6 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey
@@ -69,7 +68,7 @@ class FloodConnection:
                 self.channels[name] = (reader, writer)
                 if b" 101 " not in await reader.readuntil(b"\r\n\r\n"):
                     return False
-            except (OSError, asyncio.IncompleteReadError):
+            except OSError, asyncio.IncompleteReadError:
                 return False
         return True
 
@@ -214,7 +213,7 @@ async def slow_writers(attacker: Attacker) -> None:
         await asyncio.sleep(_PAUSE_S)
 
 
-Flood: TypeAlias = Callable[[Attacker], Awaitable[None]]
+type Flood = Callable[[Attacker], Awaitable[None]]
 
 FLOODS: dict[str, Flood] = {
     flood.__name__.replace("_", " "): flood

@@ -52,7 +52,7 @@ class Meter:
         self.runtime: NodeRuntime | None = None
         self._count = dict.fromkeys(("messages_sent", "messages_received", "signed", "checked"), 0)
 
-    def over(self, node: StepProtocol, _vectors: VectorStore, _genesis: Genesis) -> "Meter":
+    def over(self, node: StepProtocol, _vectors: VectorStore, _genesis: Genesis) -> Meter:
         """Count for this node; a `p2pnode.node.runtime.event_loop.ByzantineWrapper`."""
         verify = node.party.verify
 

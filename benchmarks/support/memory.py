@@ -10,7 +10,7 @@ def forget_peak() -> int | None:
         ctypes.CDLL(None).malloc_trim(0)  # else the next allocations reuse freed pages, and seem to need none
         Path("/proc/self/clear_refs").write_text("5", encoding="ascii")
         return _field("self/status", "VmRSS")
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
 
 
@@ -32,7 +32,7 @@ def proportional(pid: int) -> int:
     try:
         own = _field(f"{pid}/smaps_rollup", "Pss")
         children = [path.read_text(encoding="ascii") for path in Path(f"/proc/{pid}/task").glob("*/children")]
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         return 0
     return own + sum(proportional(int(child)) for text in children for child in text.split())
 

@@ -16,7 +16,6 @@ from typing import Any
 import structlog
 import torch
 
-from benchmarks.app import Item
 from p2pnode.config.site.home import Home
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.outputs.history import HistoryJson, as_history
@@ -63,7 +62,7 @@ def temporary_homes(
         yield [Home(Path(folder, member.name)) for member in members]
 
 
-def in_forks(
+def in_forks[Item](
     run: Callable[[Home], Item], values: Mapping[str, Any], nodes: int, data_dir: Path | None, **settings: object
 ) -> list[Item]:
     """Creates the network of these genesis values, and calls `run` for each home in a fork of this process."""

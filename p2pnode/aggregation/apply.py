@@ -4,11 +4,9 @@ The input vectors are called rows. `aggregate_with_info` finds the rule in `regi
 `rules`. That function uses the compiled `kernels` where they fit, and torch otherwise.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pnode.aggregation.registry import find
 from p2pnode.aggregation.rule import Rule
@@ -21,10 +19,8 @@ if TYPE_CHECKING:
     from p2pnode.aggregation.basis import Basis
     from p2pnode.aggregation.rows import Rows
 
-Vector = TypeVar("Vector", "Tensor", "NDArray[Any]")
 
-
-class AggregationResult(NamedTuple, Generic[Vector]):
+class AggregationResult[Vector: (Tensor, NDArray[Any])](NamedTuple):
     """The result of a rule: the aggregate, and the input rows that contribute to it.
 
     Args:
@@ -38,7 +34,7 @@ class AggregationResult(NamedTuple, Generic[Vector]):
     dropped: tuple[int, ...]
 
 
-def aggregate_with_info(
+def aggregate_with_info[Vector: (Tensor, NDArray[Any])](
     name: str,
     vectors: Vector | Sequence[Vector],
     *,
@@ -101,7 +97,7 @@ def _of_tensors(
     return AggregationResult(vector, tuple(finite[row] for row in kept), tuple(dropped))
 
 
-def aggregate(
+def aggregate[Vector: (Tensor, NDArray[Any])](
     name: str,
     vectors: Vector | Sequence[Vector],
     *,
@@ -130,7 +126,7 @@ def _if_all_finite(
     try:
         own = _own(rule, vectors, list(range(len(vectors))), own)
         return AggregationResult(*_applied(rule, vectors, f, own, centre, seed, basis, finite=rule.only_sorts), ())
-    except (NonFinite, NonFiniteInput):
+    except NonFinite, NonFiniteInput:
         return None
 
 

@@ -88,7 +88,7 @@ class Basis:
         """Returns the number of values of a vector."""
         return sum(self.sizes) + self.rest
 
-    def part(self, place: slice) -> "Basis":
+    def part(self, place: slice) -> Basis:
         """Returns the basis of a slice of the vector. A layer outside the slice gets the size 0.
 
         It agrees with this basis if the slice begins and ends at cuts, or between layers.

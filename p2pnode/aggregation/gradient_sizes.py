@@ -8,7 +8,7 @@ see `p2pnode.training.gradient_weighting.sizes`. Any bytes are a valid statement
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from p2pnode.arrays.vectors import Vector
 from p2pnode.protocols.header import PeerId
 
-Codes: TypeAlias = NDArray[np.uint8]
+type Codes = NDArray[np.uint8]
 
 UNSTATED = 0
 """A row with this code has no size, because the site does not know its optimizer's second moment."""
@@ -40,10 +40,10 @@ class Part:
         columns: the slice with the sizes of its columns, relative to the tensor's. If it is empty, all are 1.
     """
 
-    weights: "slice[int, int]"
+    weights: slice[int, int]
     width: int
-    rows: "slice[int, int]"
-    columns: "slice[int, int]"
+    rows: slice[int, int]
+    columns: slice[int, int]
 
     @property
     def length(self) -> int:

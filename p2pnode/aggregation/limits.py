@@ -14,9 +14,9 @@ alone may be honest. Then G = 0, and the error has no bound.
 
 import math
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
-Status: TypeAlias = Literal["proven", "estimated", "order of magnitude"]
+type Status = Literal["proven", "estimated", "order of magnitude"]
 
 PROOF = "proof in limits.py"
 

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from difflib import get_close_matches
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pnode.aggregation import own, plugins, resilience
 from p2pnode.aggregation.rule import (
@@ -311,8 +311,6 @@ NAMES_MAX = 256
 RULES: Mapping[str, Rule] = {rule.name: rule for rule in _RULES}
 PRE_AGGREGATIONS: Mapping[str, PreAggregation] = {pre.name: pre for pre in _PRE_AGGREGATIONS}
 
-P = TypeVar("P", bound=Part)
-
 
 @lru_cache(NAMES_MAX)
 def find(name: str) -> Rule:
@@ -378,7 +376,9 @@ def names() -> frozenset[str]:
     return frozenset(_by_any_name(RULES)) | frozenset(_by_any_name(PRE_AGGREGATIONS))
 
 
-def _part(what: str, text: str, whole: str, table: Mapping[str, P], others: Mapping[str, Part], place: str) -> P:
+def _part[P: Part](
+    what: str, text: str, whole: str, table: Mapping[str, P], others: Mapping[str, Part], place: str
+) -> P:
     """The part that "name" or "name=number,…" means. `place` is the remedy for a name of `others`."""
     word, equals, numbers = text.partition("=")
     known = _by_any_name(table)
@@ -398,5 +398,5 @@ def _part(what: str, text: str, whole: str, table: Mapping[str, P], others: Mapp
     )
 
 
-def _by_any_name(table: Mapping[str, P]) -> dict[str, P]:
+def _by_any_name[P: Part](table: Mapping[str, P]) -> dict[str, P]:
     return {name: part for part in table.values() for name in (part.name, *part.aliases)}

@@ -2,19 +2,19 @@
 
 from collections.abc import Sequence
 from types import ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-Rows: TypeAlias = Tensor | Sequence[Tensor]
+type Rows = Tensor | Sequence[Tensor]
 """The type of n ≥ 1 vectors that have one dtype and are on one device.
 
 A node keeps received vectors separate, because stacking them would double their memory.
 """
 
-Array: TypeAlias = Any
+Array = Any
 """The type of a tensor or a NumPy array, in code that takes both."""
 
 

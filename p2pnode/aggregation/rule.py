@@ -1,7 +1,5 @@
 """Rules and pre-aggregations as data: names, parameters, bounds and kernels. Imports no torch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial, reduce

@@ -2,14 +2,12 @@
 
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
-
-Output = TypeVar("Output")
 
 _aten = torch.ops.aten
 _RESHAPES = (_aten.view.default, _aten._unsafe_view.default, _aten.expand.default, _aten.detach.default)
@@ -72,7 +70,7 @@ class _Tape(TorchDispatchMode):
         return tree_map_only(Tensor, present, output)
 
 
-def traced(function: Callable[..., Output], *example: Tensor) -> Callable[..., Output]:
+def traced[Output](function: Callable[..., Output], *example: Tensor) -> Callable[..., Output]:
     """Records a function's operations, and returns one that replays them on tensors with the example's layout.
 
     For a few thousand weights, `stacked_gradients` spends nine tenths of its time in Python and in the dispatch of its

@@ -12,13 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 from threading import Lock
-from typing import Any, BinaryIO, TypeVar, cast
+from typing import Any, BinaryIO, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
 from numpy.typing import NDArray
-
-Array = TypeVar("Array", bound=NDArray[Any])
 
 PIECE_BYTES = 2**22
 """Large arrays are copied and read in pieces of this many bytes. An array of only one piece is not worth a file."""
@@ -179,7 +177,7 @@ def touched(piece: memoryview | NDArray[Any]) -> None:
                 owner.madvise(mmap.MADV_DONTNEED)
 
 
-def pieces(array: Array) -> Iterator[Array]:
+def pieces[Array: NDArray[Any]](array: Array) -> Iterator[Array]:
     """Yields a flat array as consecutive views of at most `PIECE_BYTES` bytes each.
 
     Each view is reported to `touched` when the next one is requested, so a pass over a file-backed array needs little
@@ -197,7 +195,7 @@ def clear(array: NDArray[Any]) -> None:
         piece.fill(0)
 
 
-def copy(source: Array, target: Array) -> None:
+def copy[Array: NDArray[Any]](source: Array, target: Array) -> None:
     """Copies a flat array into another of the same length and dtype, piece by piece. Either may be backed by a file."""
     for old, new in zip(pieces(source), pieces(target), strict=True):
         new[:] = old

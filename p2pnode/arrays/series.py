@@ -11,9 +11,6 @@ often a series was thinned. A record therefore needs no state beside its items, 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import Generic, TypeVar
-
-Item = TypeVar("Item")
 
 
 def by_rank(steps: Iterable[int]) -> list[int]:
@@ -23,7 +20,7 @@ def by_rank(steps: Iterable[int]) -> list[int]:
     return ordered[:1] + [step for _, step in ranked]
 
 
-def thinned(
+def thinned[Item](
     items: Mapping[int, Item], spread: int, *, latest: int = 1, keep: Iterable[int | None] = ()
 ) -> dict[int, Item]:
     """Returns the items that stay, by their ascending steps. No step may be negative.
@@ -45,7 +42,7 @@ def lowest(values: Mapping[int, float | None]) -> int | None:
     return min(finite, default=(0, None))[1]
 
 
-class Series(Generic[Item]):
+class Series[Item]:
     """A series that thins itself as `thinned` does. It holds at most a quarter more items in between.
 
     Args:

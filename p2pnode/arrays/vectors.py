@@ -11,10 +11,8 @@ Models that are close to each other therefore remain close. This matters because
 differences between honest models.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import blake3
 import numpy as np
@@ -26,8 +24,8 @@ from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, Digest, S
 if TYPE_CHECKING:
     from torch import Tensor
 
-Vector: TypeAlias = NDArray[np.float32]
-WireVector: TypeAlias = NDArray[Any]
+Vector = NDArray[np.float32]
+type WireVector = NDArray[Any]
 """A wire vector is a flat array of d numbers in the dtype in which the network sends them.
 
 NumPy lacks bfloat16, so such numbers are held as their bits in uint16. An int8 vector begins with the bytes of its

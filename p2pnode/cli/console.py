@@ -6,7 +6,6 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from itertools import takewhile
 from pathlib import Path
-from typing import TypeVar
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.segment import Segment
@@ -16,8 +15,6 @@ from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding, Refusal
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_text import printable
-
-_Result = TypeVar("_Result")
 
 
 class TextConsole(Console):
@@ -65,7 +62,7 @@ def warn_of_suffix(file: Path, content: str, suffixes: Sequence[str], advice: st
         )
 
 
-def print_result(result: _Result, show: Callable[[_Result], RenderableType], *, as_json: bool) -> None:
+def print_result[Result](result: Result, show: Callable[[Result], RenderableType], *, as_json: bool) -> None:
     """Print a result as JSON, or what `show` makes of it for people."""
     if as_json:
         print(dump_json(result, indent=2))

@@ -87,7 +87,7 @@ class _Commands(UserDict[str, Any]):
 
     def get(self, name: str, default: Any = None) -> Any:  # noqa: ANN401
         # The inherited method would take a KeyError of the imported module for an unknown command.
-        return self[name] if name in self else default  # noqa: SIM401
+        return self[name] if name in self else default
 
 
 class LazyGroup(Group):

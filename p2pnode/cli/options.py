@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -11,8 +11,6 @@ from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.table import OPTIONS
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.tensorboard import require_tensorboard
-
-Choice = TypeVar("Choice", bound=str)
 
 
 def _installed(folder: Path | None) -> Path | None:
@@ -36,7 +34,7 @@ PassphraseFile = Annotated[
 HomeFolder = Annotated[Path, typer.Argument(help="The node's home folder.")]
 
 
-def one_of(option: str, value: str, choices: Iterable[Choice]) -> Choice:
+def one_of[Choice: str](option: str, value: str, choices: Iterable[Choice]) -> Choice:
     """The choice with this name.
 
     Raises:

@@ -124,7 +124,7 @@ class Member(Settings):
         return certificate
 
     @classmethod
-    def load(cls, path: Path) -> "Member":
+    def load(cls, path: Path) -> Member:
         """Read a join card.
 
         Raises:
@@ -462,7 +462,7 @@ class Genesis(NetworkFields):
         """The hexadecimal hash of the outdated network that this one replaces, or None if it is no upgrade."""
         return self.previous.network if self.previous is not None and self.previous.upgrade else None
 
-    def upgraded(self) -> "Genesis":
+    def upgraded(self) -> Genesis:
         """Returns the network that replaces this outdated one. Every member derives the same."""
         values = upgrades.upgraded(self.model_dump())
         assert values is not None
@@ -478,7 +478,7 @@ class Genesis(NetworkFields):
         return check(Genesis, values, "the upgraded genesis")
 
     @property
-    def up_to_date(self) -> "Genesis":
+    def up_to_date(self) -> Genesis:
         """This network, or the one that replaces it if it is outdated."""
         return self.upgraded().up_to_date if self.is_outdated else self
 
@@ -545,7 +545,7 @@ class Genesis(NetworkFields):
         path.write_text(self.text, encoding="utf-8")
 
     @classmethod
-    def read(cls, path: Path) -> "Genesis":
+    def read(cls, path: Path) -> Genesis:
         """Read a genesis file to verify what its members signed. That needs no rule, which may be a member's own code.
 
         Raises:
@@ -556,7 +556,7 @@ class Genesis(NetworkFields):
         return check(cls, values, path)
 
     @classmethod
-    def load(cls, path: Path) -> "Genesis":
+    def load(cls, path: Path) -> Genesis:
         """Read and check a genesis file.
 
         Raises:
@@ -565,7 +565,7 @@ class Genesis(NetworkFields):
         return cls.checked(read_json(path), path)
 
     @classmethod
-    def checked(cls, values: Mapping[str, Any], source: str | Path) -> "Genesis":
+    def checked(cls, values: Mapping[str, Any], source: str | Path) -> Genesis:
         """The genesis of these values.
 
         Raises:

@@ -146,7 +146,7 @@ class Recipe:
         """Whether the rule of any exchange aggregates in a rotated basis."""
         return any(rules.find(exchange.rule).rotates for exchange in self.exchanges)
 
-    def with_gradients_only(self) -> "Recipe":
+    def with_gradients_only(self) -> Recipe:
         """Without the exchanges of models, if all nodes gather the same gradients. They agree while none misses one."""
         gradients = tuple(one for one in self.exchanges if one.what == "gradient" and one.stragglers_allowed == 0)
         return replace(self, exchanges=gradients or self.exchanges)

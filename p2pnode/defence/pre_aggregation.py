@@ -6,7 +6,6 @@ inner products follow without another pass over the updates.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import numpy as np
 
@@ -15,7 +14,7 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.defence.updates import Aggregate, ChangedUpdates, Geometry, Updates
 from p2pnode.updates.payload import Scales
 
-Mixing: TypeAlias = Callable[[Array, int, Array], Array]
+type Mixing = Callable[[Array, int, Array], Array]
 """Returns the matrix of a step, from the vectors' inner products, f, and their weights in a plain mean."""
 
 

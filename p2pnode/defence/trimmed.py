@@ -6,7 +6,7 @@ of them, and `next_model` at its end. `docs/specification/rotation.md` has the f
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.defence.stages.constraints import Constraint, ConstraintFinder, projected
@@ -14,8 +14,6 @@ from p2pnode.defence.stages.unanimous import Unanimous
 
 if TYPE_CHECKING:
     from p2pnode.defence.stages.outward import OutwardLimit
-
-Mean = TypeVar("Mean")
 
 
 @dataclass
@@ -33,7 +31,7 @@ class State:
     candidates: list[slice] = field(default_factory=list)
     constraints: list[Constraint] = field(default_factory=list)
     unanimous: dict[int, Unanimous] = field(default_factory=dict)
-    outward: "dict[int, OutwardLimit]" = field(default_factory=dict)
+    outward: dict[int, OutwardLimit] = field(default_factory=dict)
 
     def begin_step(self, exchanged: slice, updated: Vector | None) -> None:
         """Chooses the candidates by the node's `updated` model, which is None if it may be stale."""
@@ -48,7 +46,7 @@ class State:
         self.outward = {step: OutwardLimit(models, own, last, tensors, f)}
 
 
-def sub_round(
+def sub_round[Mean](
     state: State,
     step: int,
     exchanged: slice,

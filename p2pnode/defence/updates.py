@@ -85,7 +85,7 @@ class Updates:
         whole, q = self.form.products(self.payloads, momentum, scales), len(self.members)
         return Geometry(whole[:q, :q], np.zeros(q + 1) if momentum is None else whole[:, q])
 
-    def mean(self, weights: Array) -> "Aggregate":
+    def mean(self, weights: Array) -> Aggregate:
         return Aggregate(self, weights)
 
     @property
@@ -122,7 +122,7 @@ class ShortenedUpdates(ChangedUpdates):
         products, along = self.sent_geometry(scales, momentum)
         return Geometry(self.factors[:, None] * products * self.factors, np.append(self.factors, 1) * along)
 
-    def mean(self, weights: Array) -> "Aggregate":
+    def mean(self, weights: Array) -> Aggregate:
         return self.sent.mean(self.factors * weights)
 
     @property

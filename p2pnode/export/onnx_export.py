@@ -104,7 +104,7 @@ def _task_without_code(home: Home) -> str | None:
     return genesis.training.task if needs_code(genesis, config) else None
 
 
-def _of_table(file: Path) -> "Converted":
+def _of_table(file: Path) -> Converted:
     from p2pnode.export.onnx_table import convert_table
     from p2pnode.sitedata.tables.model import TableModel
 
@@ -112,7 +112,7 @@ def _of_table(file: Path) -> "Converted":
 
 
 @user_code_errors()
-def _of_task(home: Home, source: str | None, file: Path) -> "Converted":
+def _of_task(home: Home, source: str | None, file: Path) -> Converted:
     from p2pnode.export.onnx_module import convert_module
 
     trainer, (tensors, metadata) = load_from_home(home, source).trainer, weights.read(file)

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -29,8 +29,8 @@ from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.methods import invoke, set_mode
 from p2pnode.training.parameters.normalisation import kept_modes
 
-Outputs: TypeAlias = Literal["logits", "probabilities", "numbers"]
-Forward: TypeAlias = Callable[[Any, Batch], Any]
+Outputs = Literal["logits", "probabilities", "numbers"]
+type Forward = Callable[[Any, Batch], Any]
 
 _SUM_TOLERANCE = 0.02
 """Probabilities in bfloat16 may miss the sum 1 by almost this much."""

@@ -40,7 +40,7 @@ _NO_FSDP2 = ConfigError(
 _OTHER_MODEL = ("model.other-layout", "model.other-dtype")
 """These are the codes of the errors with which a node refuses a model whose weights do not match the genesis."""
 
-_training: dict[Path | None, "P2PNodeCallback"] = {}
+_training: dict[Path | None, P2PNodeCallback] = {}
 """The attached callback of each home."""
 
 

@@ -57,7 +57,7 @@ def attach(
     copies: Copies = None,
     show_common: bool = True,
     console: Console | None = None,
-) -> "Network":
+) -> Network:
     """Runs a node beside your own training loop: `with p2pnode.attach(model, optimizer) as network:`.
 
     When you enter the block, the model takes the network's current weights. After every `local_steps` optimizer steps,

@@ -103,7 +103,7 @@ def balance(
     labels = labels_on_host(labels)
     try:
         numbers = labels if isinstance(labels, Tensor) else torch.from_numpy(np.array(labels, np.float64))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError(
             "labels: not numbers",
             remedy="number the classes from 0, by one list of names for all sites",

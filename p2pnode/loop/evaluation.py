@@ -6,7 +6,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, SupportsFloat, TypeAlias
+from typing import Any, SupportsFloat
 
 import numpy as np
 import torch
@@ -32,7 +32,7 @@ from p2pnode.training.parameters.normalisation import kept_modes
 from p2pnode.training.parameters.sharded import pieces
 from p2pnode.training.parameters.tensors import assign, is_dense
 
-Evaluate: TypeAlias = Callable[[Any], Mapping[str, Any] | None]
+type Evaluate = Callable[[Any], Mapping[str, Any] | None]
 """A function of this type takes the model and returns metrics by name, with "loss" among them, or None for no score."""
 
 _ALONE = "the other ranks may wait for this one's shards until their process group times out, since only here"
@@ -116,7 +116,7 @@ def _number(value: Any) -> float | None:  # noqa: ANN401
         value = value.item() if len(value.reshape(-1)) == 1 else None
     try:
         return None if isinstance(value, str | bytes) else float(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
 
 

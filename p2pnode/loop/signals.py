@@ -33,7 +33,7 @@ def exit_on_signals() -> Iterator[StopDeadline]:
     main, process = threading.main_thread(), os.getpid()
     deadline = StopDeadline(128 + signal.SIGTERM, unwinds=lambda: signal.getsignal(signal.SIGTERM) is not leave)
 
-    def hand_over(old: tuple[object, ...], new: "signal._HANDLER") -> None:
+    def hand_over(old: tuple[object, ...], new: signal._HANDLER) -> None:
         for number in (signal.SIGTERM, signal.SIGHUP):
             if threading.current_thread() is main and signal.getsignal(number) in old:
                 signal.signal(number, new)

@@ -133,7 +133,7 @@ class Backend:
     def take_rates(self, rates: Sequence[tuple[float, float]]) -> None:
         """Takes each group's learning rate in the last step of a round, with its initial one, before `exchange`."""
 
-    def take_reading(self, reading: "Reading") -> None:
+    def take_reading(self, reading: Reading) -> None:
         """Takes the gradient sizes and the written tensors of the round that has just ended, before `exchange`.
 
         The model must just have passed `LiveModel.require_same_parameters`, which the backend then does not repeat.

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from numbers import Real
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from torch import Tensor, nn
@@ -19,7 +19,7 @@ from p2pnode.loop.healing import Healer
 from p2pnode.training.gradient_weighting.observer import Observer
 from p2pnode.training.optimizers.memories import Memories
 
-Attached: TypeAlias = Callable[[], Optimizer | None] | None
+type Attached = Callable[[], Optimizer | None] | None
 """This type is a weak reference to the optimizer that was given to `attach`, or None if the loop counts its own steps.
 
 Calling the reference returns the optimizer, or None once the script has dropped it.

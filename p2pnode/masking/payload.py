@@ -45,7 +45,7 @@ class Payload:
     data: Bytes = field(repr=False)
 
     @classmethod
-    def parse(cls, scheme: Scheme, place: Place, data: Bytes) -> "Payload | None":
+    def parse(cls, scheme: Scheme, place: Place, data: Bytes) -> Payload | None:
         """Returns a peer's bytes as a `Payload`, or None if they are malformed. The masked vector is not copied.
 
         This checks only the size, the format and the ranges of fields, so all members get the same answer. `check`

@@ -5,7 +5,6 @@ The primitives are BLAKE3 for derivations, AES-256 in counter mode for masks, an
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import TypeAlias
 
 import numpy as np
 from blake3 import blake3
@@ -17,7 +16,7 @@ from nacl.signing import SigningKey, VerifyKey
 from p2pnode.masking.scheme import COMMITMENT_BYTES, KEY_BYTES, SETS_MAX, TAG_BYTES, Place, chunks
 from p2pnode.updates.codecs.codec import Bytes
 
-Random: TypeAlias = Callable[[int], bytes]
+type Random = Callable[[int], bytes]
 """The type of a function that returns the requested number of fresh, secret random bytes.
 
 A real node always uses `os.urandom`. Only simulations pass another function.
@@ -35,7 +34,7 @@ class Seed(bytes):
     __str__ = __repr__
 
 
-Seeds: TypeAlias = dict[int, Seed]
+type Seeds = dict[int, Seed]
 """The mask seeds of one payload that a member knows, keyed by the index of the set of members to which each belongs."""
 
 

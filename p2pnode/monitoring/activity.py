@@ -70,7 +70,7 @@ class Activity:
         """Returns where a long computation is; see `whereabouts`."""
         return whereabouts(self._thread, self.helpers()) if (self._seconds or 0.0) >= _NAMED_AFTER_S else None
 
-    def snapshot(self, writes: "Activity") -> WorkJson:
+    def snapshot(self, writes: Activity) -> WorkJson:
         """Returns the threads' part of `/status`. This activity is the worker's, and `writes` that of the journal."""
         return {
             "gradients": self.gradients,

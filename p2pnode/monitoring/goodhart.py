@@ -13,12 +13,12 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from statistics import NormalDist
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-GoodhartVerdict: TypeAlias = Literal["healthy", "weak", "strong", "insufficient"]
+type GoodhartVerdict = Literal["healthy", "weak", "strong", "insufficient"]
 
 PAIRS_MIN = 50
 """Fewest pairs for a verdict."""
@@ -41,7 +41,7 @@ ROUNDING = 1e-12
 SHOWN = (1.0, 0.5, 0.25, 0.1)
 """Top fractions that a result describes."""
 
-Numbers: TypeAlias = NDArray[np.float64]
+type Numbers = NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True)

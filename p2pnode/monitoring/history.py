@@ -214,7 +214,7 @@ class History:
         included: Collection[int],
         loss: float | None,
         eligible: Collection[PeerId] | None = None,
-        basis: "Basis | None" = None,
+        basis: Basis | None = None,
     ) -> None:
         """Record an aggregation, and examine the vectors if the time share allows.
 
@@ -246,7 +246,7 @@ class History:
         self._keep(slot, ExchangeSnapshot(frozenset(peers), looks, distance, excluded, set()), loss)
         self._schedule_next_look(began)
 
-    def record_round(self, step: int, used: Mapping[PeerId, "Contribution"], loss: float | None) -> None:
+    def record_round(self, step: int, used: Mapping[PeerId, Contribution], loss: float | None) -> None:
         """Record a round of consensus: the share and the distance of each update that counted, as the rule found."""
         shares = {peer: share for peer, (share, *_) in used.items()}
         self.usage.record(shares, self._training)
@@ -291,7 +291,7 @@ class History:
         rows: Sequence[WireVector],
         aggregate: NDArray[np.float32],
         included: Collection[int],
-        basis: "Basis | None",
+        basis: Basis | None,
     ) -> tuple[Numbers, Numbers, Numbers, Numbers]:
         """Returns each vector's distance from the aggregate, its excluded share and its weight.
 

@@ -37,7 +37,7 @@ class PhaseTimer:
             self._since = self._clock()
             return self._since
 
-    def during(self, phase: str) -> "_During":
+    def during(self, phase: str) -> _During:
         """A context in which the phase is active."""
         return self._contexts[phase]
 

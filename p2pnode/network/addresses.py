@@ -4,17 +4,14 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from p2pnode.config.settings import split_address
-
-Outcome = TypeVar("Outcome")
 
 _ADDRESSES_MAX = 4
 """Addresses of each family that are tried. The member's owner decides how many its name has."""
 
 
-async def try_addresses(address: str, seconds: float, attempt: Callable[[str], Awaitable[Outcome]]) -> Outcome:
+async def try_addresses[Outcome](address: str, seconds: float, attempt: Callable[[str], Awaitable[Outcome]]) -> Outcome:
     """The outcome of `attempt` at the first IP address that answers.
 
     Each one gets `seconds` of its own, so that a silent IPv6 address does not hide a working IPv4 one.

@@ -12,7 +12,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from functools import partial
 from operator import call
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -198,14 +198,12 @@ class Rate:
     share: int
 
 
-Notice: TypeAlias = Want | Have | Done | Entered | Available | Pull | Gone
+Notice = Want | Have | Done | Entered | Available | Pull | Gone
 """The messages that the node's core and engines exchange beside those of the protocols."""
 
-WireMessage: TypeAlias = (
-    Message | Hello | Notice | Evidence | ChangeMessage | Heartbeat | Usage | Described | Rate | RoundMessage
-)
+WireMessage = Message | Hello | Notice | Evidence | ChangeMessage | Heartbeat | Usage | Described | Rate | RoundMessage
 
-_Reader: TypeAlias = Callable[[Any], Any]
+type _Reader = Callable[[Any], Any]
 """The type of a function that checks one unpacked field of a message, and returns the field's value.
 
 It raises `Malformed` if the field has a wrong type or is out of bounds.
@@ -338,7 +336,7 @@ def _unpack(data: bytes) -> Any:  # noqa: ANN401
         raise Malformed(f"not a message: {error or type(error).__name__}") from error
 
 
-def _message(value: Any, kinds: "dict[int, _Kind]") -> Any:  # noqa: ANN401
+def _message(value: Any, kinds: dict[int, _Kind]) -> Any:  # noqa: ANN401
     """Checks an unpacked array `[tag, field, …]`, and returns the message that it encodes.
 
     `kinds` maps each allowed tag to its kind of message. Any other array raises `Malformed`.

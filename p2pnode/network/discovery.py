@@ -121,7 +121,7 @@ class Discovery:
         """
         try:
             await dial(self._members[peer].address)
-        except (OSError, LinkError):
+        except OSError, LinkError:
             for address in tuple(self._announced[peer]):
                 with suppress(OSError, LinkError):
                     await dial(address)
@@ -129,13 +129,13 @@ class Discovery:
                     return
             raise
 
-    def _changed(self, zeroconf: "Zeroconf", service_type: str, name: str, state_change: "ServiceStateChange") -> None:
+    def _changed(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
         if state_change.name != "Removed" and len(self._lookups) < LOOKUPS_MAX:
             task = asyncio.create_task(self._resolve(zeroconf, name))
             self._lookups.add(task)
             task.add_done_callback(self._lookups.discard)
 
-    async def _resolve(self, zeroconf: "Zeroconf", name: str) -> None:
+    async def _resolve(self, zeroconf: Zeroconf, name: str) -> None:
         from zeroconf import BadTypeInNameException, IPVersion
         from zeroconf.asyncio import AsyncServiceInfo
 

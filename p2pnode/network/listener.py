@@ -111,10 +111,10 @@ class Listener:
         config: NodeConfig,
         tls: ssl.SSLContext,
         callbacks: LinkCallbacks,
-        spawn: Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"],
+        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
         versions: WireVersions,
         routes: Routes,
-        served: "Relay | None" = None,
+        served: Relay | None = None,
     ) -> None:
         self._routes = routes
         self._served = served
@@ -234,7 +234,7 @@ class Listener:
         else:
             self._delay(connection, host)
 
-    def _begin_handshake(self, connection: socket.socket, host: str) -> "asyncio.Task[None]":
+    def _begin_handshake(self, connection: socket.socket, host: str) -> asyncio.Task[None]:
         self._handshakes.add(task := self._spawn(self._handshake(connection, host)))
         task.add_done_callback(self._handshakes.discard)
         return task

@@ -400,14 +400,14 @@ class Mesh:
             logged.add(warning)
             self._log.warning(event, **details)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
 
-def own_relay(home: Home, genesis: Genesis, config: NodeConfig, identity: NodeKey) -> "Relay | None":
+def own_relay(home: Home, genesis: Genesis, config: NodeConfig, identity: NodeKey) -> Relay | None:
     """The relay that a member serves by `relay = true`.
 
     Raises:

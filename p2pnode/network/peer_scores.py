@@ -172,7 +172,7 @@ class PeerScores:
             valid = all(self._is_valid(peer, *record) for peer, record in peers.items()) and math.isfinite(at)
             if saved["network"] != network.hex() or not valid:
                 return False
-        except (AttributeError, KeyError, OverflowError, RecursionError, TypeError, ValueError):
+        except AttributeError, KeyError, OverflowError, RecursionError, TypeError, ValueError:
             return False
         down = max(0.0, wall - at)
         for peer, (score, bans, left) in peers.items():

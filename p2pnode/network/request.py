@@ -63,7 +63,7 @@ async def get(
                 return Answer(
                     head, await reader.readexactly(int(found[1])) if found and fits else None, certificate, way
                 )
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             failures.append(failure_of(way, HungUp()))
         except OSError as error:
             failures.append(failure_of(way, error))

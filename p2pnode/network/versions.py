@@ -28,12 +28,12 @@ class WireVersions:
         """The header that announces them. All have the same length."""
         return f"P2PNode-Wire: {self.oldest:02}-{self.newest:02}\r\n"
 
-    def common(self, theirs: "WireVersions") -> int | None:
+    def common(self, theirs: WireVersions) -> int | None:
         """The version of a link to a node that has `theirs`; None without a common one."""
         newest = min(self.newest, theirs.newest)
         return newest if newest >= max(self.oldest, theirs.oldest) else None
 
-    def refusal(self, theirs: "WireVersions") -> LinkError:
+    def refusal(self, theirs: WireVersions) -> LinkError:
         """The error for a peer that has `theirs`, and so no version in common with this node."""
         older = "on the peer" if theirs.newest < self.newest else "on this node"
         return LinkError(
@@ -42,7 +42,7 @@ class WireVersions:
             code="link.no-common-version",
         )
 
-    def explain_refusal(self, theirs: "WireVersions") -> str:
+    def explain_refusal(self, theirs: WireVersions) -> str:
         """The message of `refusal`, for a log or a diagnosis."""
         return str(self.refusal(theirs))
 

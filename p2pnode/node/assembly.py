@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pnode.config.changes import applies, can_change, succession
 from p2pnode.config.genesis import Genesis
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from p2pnode.node.steps.step_engine import EventHandler, StepEngine
     from p2pnode.protocols.steps.sequence import StepProtocol
 
-ByzantineWrapper: TypeAlias = Callable[["StepProtocol", VectorStore, Genesis], "EventHandler"]
+type ByzantineWrapper = Callable[[StepProtocol, VectorStore, Genesis], EventHandler]
 """A function that makes a Byzantine node of an honest one, by wrapping the protocol of its steps."""
 
 
@@ -35,7 +35,7 @@ class Assembly(NamedTuple):
     """A core, and the engines in it. The runtime needs a driver for each."""
 
     core: NodeCore
-    steps: "StepEngine | None"
+    steps: StepEngine | None
     rounds: RoundEngine | None
 
     def model_certificate(self) -> ModelCertificate | None:

@@ -27,7 +27,6 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import islice
 from statistics import median
-from typing import TypeAlias
 
 from p2pnode.node.events import Log
 from p2pnode.protocols.committee import Committee, all_but_faulty
@@ -57,7 +56,7 @@ They are enough to measure the spread, and few enough for the deadline to adapt 
 ENTERED_MAX = 256
 """The number of recent slots for which the node can still record a late vector. Most recipes retain fewer slots."""
 
-_Kind: TypeAlias = tuple[int, bool]
+type _Kind = tuple[int, bool]
 """The kind of a slot: the index of its exchange, and whether the slot is that exchange's first sub-round.
 
 Both affect how long a member computes before it proposes, so each kind has its own deadline.

@@ -27,14 +27,14 @@ nothing.
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, Protocol, TypeAlias
+from typing import Literal, Protocol
 
 from p2pnode.node.delays import Straggler
 from p2pnode.node.events import Action, Event
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.vector_store import Admission
 
-Phase: TypeAlias = Literal["training", "waiting", "aggregating", "evaluating"]
+type Phase = Literal["training", "waiting", "aggregating", "evaluating"]
 
 
 @dataclass(frozen=True, slots=True)

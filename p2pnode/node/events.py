@@ -5,7 +5,7 @@ their digests. The vectors themselves are in the node's `VectorStore`.
 """
 
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 from p2pnode.arrays.vectors import NO_VECTOR, Vector, WireVector
 from p2pnode.network.codec import Available, Notice
@@ -193,7 +193,7 @@ class PeersGone:
     since: float
 
 
-Timer: TypeAlias = (
+type Timer = (
     FlushEchoes
     | RequestVector
     | GrantCredit
@@ -214,7 +214,7 @@ class TimerExpired:
     timer: Timer
 
 
-Event: TypeAlias = (
+type Event = (
     StepEvent
     | Disconnected
     | TransferMessage
@@ -246,7 +246,7 @@ class PrefetchGradient:
     step: int
 
 
-Job: TypeAlias = ComputeUpdate | Aggregate | ApplyGradient | ComputeGradient | PrefetchGradient | CommitModel | Finish
+type Job = ComputeUpdate | Aggregate | ApplyGradient | ComputeGradient | PrefetchGradient | CommitModel | Finish
 
 
 @dataclass(frozen=True, slots=True)
@@ -365,7 +365,7 @@ class GiveUp:
     peers: tuple[PeerId, ...]
 
 
-Action: TypeAlias = (
+type Action = (
     Send
     | SendAll
     | SendTransfer

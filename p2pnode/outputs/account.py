@@ -1,10 +1,8 @@
 """The types of the account of the members. A status, a result, a summary and a report all have it."""
 
-from typing import Literal, TypeAlias, TypedDict
+from typing import Literal, TypedDict
 
-Trait: TypeAlias = Literal[
-    "idle", "long", "short", "disagrees", "responds differently", "little weight", "lowered", "proven"
-]
+Trait = Literal["idle", "long", "short", "disagrees", "responds differently", "little weight", "lowered", "proven"]
 
 
 class MemberAccountJson(TypedDict):

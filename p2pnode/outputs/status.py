@@ -1,16 +1,16 @@
 """The type of a node's status, which `/status` answers and `p2pnode status --json` prints."""
 
 from collections.abc import Mapping, Sequence
-from typing import Literal, NotRequired, TypeAlias, TypedDict, cast
+from typing import Literal, NotRequired, TypedDict, cast
 
 from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.insight import InsightJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson
 from p2pnode.outputs.scores import ScoresJson
 
-RunStateJson: TypeAlias = Literal["running", "stopped", "finished", "failed", "removed", "died"]
+RunStateJson = Literal["running", "stopped", "finished", "failed", "removed", "died"]
 
-ScriptStateJson: TypeAlias = Literal["running", "stopped", "finished", "failed", "died"]
+ScriptStateJson = Literal["running", "stopped", "finished", "failed", "died"]
 
 
 class SlotJson(TypedDict):

@@ -28,7 +28,7 @@ class Names(BaseModel, frozen=True):
     first: tuple[Annotated[str, Field(max_length=60)], ...]
 
     @classmethod
-    def of(cls, names: Sequence[str]) -> "Names | None":
+    def of(cls, names: Sequence[str]) -> Names | None:
         first, room = [], _NAMES_BYTES_MAX
         for name in names:
             if (room := room - len(json.dumps(name[:60])) - 1) < 0:
@@ -37,7 +37,7 @@ class Names(BaseModel, frozen=True):
         digest = blake3.blake3(json.dumps(names).encode()).hexdigest(16)
         return cls(digest=digest, count=len(names), first=tuple(first)) if names else None
 
-    def difference(self, theirs: "Names") -> str:
+    def difference(self, theirs: Names) -> str:
         if (len(self.first), len(theirs.first)) == (self.count, theirs.count):
             sides = (("here", self.first, theirs.first), ("there", theirs.first, self.first))
             only = [f"only {at}: {listed(rest)}" for at, one, other in sides if (rest := sorted({*one} - {*other}))]

@@ -7,7 +7,7 @@ estimates. So the certificate of the model also signs the estimates, although th
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal
 
 import blake3
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
@@ -24,8 +24,8 @@ from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 FIT = Format("fit", 2)
 """Of `fit.json`, and of the entry `fit` in the metadata of a model's file."""
 
-Gap: TypeAlias = Literal["no contrast", "collinear", "separation"]
-Errors: TypeAlias = Literal["model", "sandwich", "cluster"]
+Gap = Literal["no contrast", "collinear", "separation"]
+Errors = Literal["model", "sandwich", "cluster"]
 
 GAPS: tuple[Gap | None, ...] = None, "no contrast", "collinear", "separation"
 

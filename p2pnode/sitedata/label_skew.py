@@ -80,5 +80,5 @@ def _known_labels(samples: Samples) -> Tensor | None:
         if samples.tensors is not None:
             return samples.labels
         return torch.as_tensor(getattr(samples.source, "targets", ()), device="cpu")
-    except (ConfigError, TypeError, ValueError, RuntimeError):
+    except ConfigError, TypeError, ValueError, RuntimeError:
         return None

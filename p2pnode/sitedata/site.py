@@ -229,7 +229,7 @@ class SiteData:
         return _recorded(self.home, self.genesis).digest == self._digest
 
     @contextmanager
-    def scaled_as(self, *sites: "SiteData") -> Iterator[None]:
+    def scaled_as(self, *sites: SiteData) -> Iterator[None]:
         """Inside, the data have the statistics of these sites alone. A baseline must owe nothing to the network."""
         if self.opening is None:
             yield

@@ -42,7 +42,7 @@ class SiteTask(Task):
     untrained: nn.Module | None = None
 
     @classmethod
-    def of(cls, task: Task, site: SiteData, rows: Tensor, classes: tuple[str, ...] = ()) -> "SiteTask":
+    def of(cls, task: Task, site: SiteData, rows: Tensor, classes: tuple[str, ...] = ()) -> SiteTask:
         parts = {field.name: getattr(task, field.name) for field in fields(Task)}
         return cls(**parts, opening=site.opening, site=site, rows=rows, classes=classes)
 
@@ -60,7 +60,7 @@ class SiteTask(Task):
             return None
         return Split(marks[rows], tested, np.delete(marks, rows))
 
-    def comparing(self, wanted: bool | None) -> "SiteTask":
+    def comparing(self, wanted: bool | None) -> SiteTask:
         """The same task, ready to train alone as well if that is wanted; by default on a table.
 
         Raises:

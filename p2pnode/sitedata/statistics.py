@@ -19,7 +19,7 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,8 +30,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
 from p2pnode.sitedata.wording import listed
 
-Numbers: TypeAlias = NDArray[np.float64]
-Features = TypeVar("Features")
+Numbers = NDArray[np.float64]
 
 VALUES_MIN = 3
 """A site abstains with fewer values in a column: mean and deviation would reveal them."""
@@ -63,7 +62,7 @@ class Scaler:
     centre: tuple[float, ...]
     scale: tuple[float, ...]
 
-    def __call__(self, features: Features) -> Features:
+    def __call__[Features](self, features: Features) -> Features:
         """(x − centre) / scale of a tensor, array or data frame with the columns last, clipped to ±100.
 
         NaN becomes 0, the centre.
@@ -88,12 +87,12 @@ class Scaler:
         return cast(Features, scaled.clip(-SCALED_MAX, SCALED_MAX))
 
     @classmethod
-    def of_result(cls, result: bytes) -> "Scaler":
+    def of_result(cls, result: bytes) -> Scaler:
         agreed = np.frombuffer(result, AGREED)
         return cls(tuple(agreed["centre"].tolist()), tuple(agreed["scale"].tolist()))
 
     @classmethod
-    def of_schema(cls, schema: DataSchema) -> "Scaler":
+    def of_schema(cls, schema: DataSchema) -> Scaler:
         columns = schema.quantities
         return cls(tuple(one.centre or 0.0 for one in columns), tuple(one.scale or 1.0 for one in columns))
 

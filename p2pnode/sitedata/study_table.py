@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
 
@@ -36,7 +36,7 @@ class Gap(StrEnum):
     UNKNOWN = "unknown"
 
 
-Figure: TypeAlias = float | Gap
+type Figure = float | Gap
 
 
 @dataclass(frozen=True)

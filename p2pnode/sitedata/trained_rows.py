@@ -7,7 +7,7 @@ new test row may be that row, and only the test rows of the previous start are s
 import base64
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Self, TypeAlias
+from typing import Annotated, Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,7 +19,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import PRIVACY
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
-Marks: TypeAlias = NDArray[np.uint64]
+type Marks = NDArray[np.uint64]
 
 KEY = "rows"
 """Of `TrainedRows` in `privacy.json`. The other keys are networks."""

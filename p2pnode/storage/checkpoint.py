@@ -10,7 +10,7 @@ import struct
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO, TypeAlias
+from typing import Any, BinaryIO
 
 import blake3
 import numpy as np
@@ -23,7 +23,7 @@ from p2pnode.legacy.formats import CHECKPOINT
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, Digest, Slot
 from p2pnode.system.files import make_folder, replace_file, sync, write_again, write_all
 
-Unusable: TypeAlias = Callable[[Path, str], None]
+type Unusable = Callable[[Path, str], None]
 """Receives the path of an unusable file, and the reason."""
 
 OUTBOX_STEPS = 2

@@ -5,7 +5,6 @@ Each adds the exchanged parameters once to the `HOME_MODELS` of a home, until th
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 
@@ -16,7 +15,7 @@ from p2pnode.protocols.rounds.transfers.retention import HOME_MODELS
 COLD_BYTES_MIN = 128 * 2**20
 """Shorter vectors stay in memory, where a pass over them is faster."""
 
-Allocate: TypeAlias = Callable[[int], Vector]
+type Allocate = Callable[[int], Vector]
 """Returns so many zeros. The caller reports all reads and writes to `scratch.touched`."""
 
 

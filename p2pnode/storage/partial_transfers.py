@@ -7,7 +7,7 @@ none of them. It then receives the vector again from a single peer.
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from p2pnode.protocols.header import Digest, PeerId
 
@@ -24,10 +24,7 @@ class Part(Protocol):
     senders: set[PeerId]
 
 
-P = TypeVar("P", bound=Part)
-
-
-class PartialTransfers(Generic[P]):
+class PartialTransfers[P: Part]:
     """A store of partly received vectors, by digest, from which interrupted transfers resume.
 
     Its memory is bounded, because it keeps at most one part for each peer: that of the peer's last interrupted

@@ -94,7 +94,7 @@ def read_recent(path: Path, token: bytes) -> list[bytes] | None:
     try:
         data = path.read_bytes()
         records, sound = parse(data, path)
-    except (OSError, JournalError):
+    except OSError, JournalError:
         return None
     # Unlike a journal, this file counts only if all of it is sound: the node sent its signatures without a flush, so it
     # may have relied on a record that is now incomplete.

@@ -225,7 +225,7 @@ class RoundLog(RecordFile):
         try:
             data = _read(self._path(place.first), place, None if is_checked else digest)
         # NumPy raises ValueError for an offset beyond the end of the file.
-        except (DiskError, ValueError):
+        except DiskError, ValueError:
             with self._tables:
                 # If another thread has dropped the record meanwhile, the failed read does not mean a damaged disk.
                 if self._places.get((slot, digest)) is not place:

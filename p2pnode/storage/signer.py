@@ -101,7 +101,7 @@ class DurableSigner:
         self._journal = Journal(path)
         try:
             replayed = _replay_own(identity, self._journal.records, path, network)
-        except (ConfigError, JournalCorrupt):
+        except ConfigError, JournalCorrupt:
             self._journal.close()
             raise
         self._load(replayed)
@@ -298,7 +298,7 @@ class DurableSigner:
         for slot_key, (step, statement) in self._signed.items():
             yield _signed(step, slot_key, statement)
 
-    def _load(self, replayed: "_Replay") -> None:
+    def _load(self, replayed: _Replay) -> None:
         """Restore the signer's floors and statements, of this network and of others, from the journal's records."""
         # A floor above all signed steps keeps another network safe after its statements are forgotten.
         self._other_floors = {one: step for one, step in replayed.unsigned_steps.items() if one != self._network}
@@ -407,7 +407,7 @@ def signed_networks(path: Path) -> list[bytes]:
     """
     try:
         return [network for network in _Replay(read_records(path)[1:], path).networks if network]
-    except (DiskError, JournalError):
+    except DiskError, JournalError:
         return []
 
 

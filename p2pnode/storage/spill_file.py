@@ -24,7 +24,7 @@ class SpillFile:
         refused: a function that is called once, with the reason, when a write first fails.
     """
 
-    def __init__(self, folder: Path, array: "np.dtype[Any]", length: int, refused: Callable[[str], None]) -> None:
+    def __init__(self, folder: Path, array: np.dtype[Any], length: int, refused: Callable[[str], None]) -> None:
         self._folder = folder
         self._array = array
         self._length = length

@@ -22,7 +22,7 @@ class StartFile:
         self._close = weakref.finalize(self, os.close, self._fd)
 
     @classmethod
-    def of(cls, parts: Iterable[bytes | memoryview], near: Path | None = None) -> "StartFile":
+    def of(cls, parts: Iterable[bytes | memoryview], near: Path | None = None) -> StartFile:
         """A file with this content; see `scratch_folder`. Raises `DiskError` if it cannot be written."""
         with scratch_folder(near) as folder:
             write_parts(path := Path(folder, "start"), parts)

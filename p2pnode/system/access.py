@@ -83,6 +83,6 @@ def _blocker(path: Path) -> Path | None:
     except PermissionError:
         # Nothing inside the blocking folder is visible, so it is the innermost one that is.
         return next(filter(os.path.exists, Path(os.path.realpath(path)).parents))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return None if os.access(path, os.R_OK | os.X_OK * is_folder) else path

@@ -136,7 +136,7 @@ class Keys:
         return blake3.blake3(content).hexdigest()
 
     @classmethod
-    def read(cls, path: Path) -> "Keys":
+    def read(cls, path: Path) -> Keys:
         """Read them from a file, which may come from somebody else.
 
         Raises:

@@ -13,7 +13,7 @@ Source: logit adjustment (arXiv 2007.07314), at each site as in FedLC (arXiv 220
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -25,7 +25,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.evaluation.scoring import BatchLoss
 
-Shares: TypeAlias = tuple[float, ...] | Callable[[], tuple[float, ...]] | None
+type Shares = tuple[float, ...] | Callable[[], tuple[float, ...]] | None
 """Numbers in proportion to the network's samples: stated, one for each class; or a cheap function that returns those
 counted so far. None: equal shares."""
 

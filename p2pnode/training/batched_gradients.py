@@ -9,7 +9,6 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
-from typing import TypeAlias, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -40,9 +39,7 @@ _CALIBRATION_BATCH = 64
 _ACTIVATIONS_PER_FEATURE = 64
 """Upper bound of the activations kept for the backward pass; LeNet keeps 60 per feature."""
 
-Input = TypeVar("Input")
-Output = TypeVar("Output")
-Job: TypeAlias = tuple[Tensor, Tensor, Tensor]
+type Job = tuple[Tensor, Tensor, Tensor]
 """(d,) parameters, (batch, *shape) features, (batch,) labels."""
 
 
@@ -197,7 +194,7 @@ class BatchedGradients:
         of_all = stacked_gradients(self._module, lambda model, x, y: self.task.loss(model(x), y), chunk)
         return of_all(*map(torch.stack, zip(*jobs, strict=True))).unbind()
 
-    def _share(self, work: Callable[[Input], Output], inputs: Sequence[Input]) -> list[Output]:
+    def _share[Input, Output](self, work: Callable[[Input], Output], inputs: Sequence[Input]) -> list[Output]:
         """Applies `work` to all inputs, with one torch thread for each worker. A single worker is the caller."""
 
         def prepare() -> None:

@@ -97,7 +97,7 @@ def widest_float(device: torch.device) -> torch.dtype:
     """Returns float64 if the device can compute with it, and otherwise float32, as on Apple's and some Intel GPUs."""
     try:
         torch.ones(1, dtype=torch.float64, device=device).add(1)
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return torch.float32
     return torch.float64
 

@@ -6,7 +6,7 @@ empty, and the GPU then idles until the host has filled it again. A copy through
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -25,8 +25,6 @@ Each copy has a fixed cost. Without pinned memory, each also makes the host wait
 
 AHEAD_BYTES = 2**28
 """Batches that are uploaded, but not yet used, take at most twice this many bytes, and two batches more."""
-
-Item = TypeVar("Item")
 
 
 def uploaded(tensor: Tensor, device: torch.device) -> Tensor:
@@ -154,7 +152,7 @@ def _downloaded(parcel: list[Tensor], *, copied: bool) -> Iterator[Tensor]:
             yield tensor.to(CPU, copy=copied)
 
 
-def grouped(
+def grouped[Item](
     items: Iterable[Item], kind_and_size: Callable[[Item], tuple[Hashable, int]], most: int
 ) -> Iterator[list[Item]]:
     """Yields groups of items of one kind, whose sizes add up to at most `most` unless a single item is larger.

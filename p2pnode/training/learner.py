@@ -76,7 +76,7 @@ class Learner(Protocol):
         """The number of this node's training samples; None if unknown."""
 
     @property
-    def private(self) -> "PrivateSums | None":
+    def private(self) -> PrivateSums | None:
         """The privacy budget and its draws; None without privacy."""
 
     @property
@@ -106,7 +106,7 @@ class Learner(Protocol):
             NonFinite: if θ' has NaN or infinity; `into` is unchanged.
         """
 
-    def weigh_by(self, weighting: "SizeReader") -> None:
+    def weigh_by(self, weighting: SizeReader) -> None:
         """From now on, give each round's gradient sizes to `weighting`, and weigh the update by its factors."""
 
     def overlap(self, overlap: Overlap | None) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, cached_property, partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -38,10 +38,10 @@ from p2pnode.training.trainer import Trainer
 if TYPE_CHECKING:
     from p2pnode.defence.stages.leaving_out import ModelJudge
 
-Warn: TypeAlias = Callable[[str, int, str], None]
+type Warn = Callable[[str, int, str], None]
 """The type of a function that reports discarded values. It takes their name, the step and the reason."""
 
-Mixer: TypeAlias = Callable[
+type Mixer = Callable[
     [str, Sequence[WireVector], int, int | None, Tensor | None, Callable[[str], None], int, Basis | None],
     tuple[Vector, tuple[int, ...]],
 ]
@@ -89,7 +89,7 @@ class LocalStep:
         """Returns the basis of the whole model, in which a rule that rotates aggregates."""
         return model_basis(self.trainer.module, self.trainer.exchanged, self._recipe)
 
-    def add_judge(self, names: Sequence[str], secret: bytes, *, whole: bool = False) -> "ModelJudge | None":
+    def add_judge(self, names: Sequence[str], secret: bytes, *, whole: bool = False) -> ModelJudge | None:
         """Begins to keep the account of work, if the rule has one. `ModelJudge` describes the arguments."""
         if not leaves_out(Committee(len(names), self._f), self._recipe.exchanges[0].rule):
             return None

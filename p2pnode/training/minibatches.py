@@ -142,7 +142,7 @@ class MiniBatches:
         with self._noise(Stream.SAMPLES, t) if self._open.draws else nullcontext():
             return [self._placed(each) for each in self._open.take_apart(self._numbers(t))]
 
-    def private(self, t: int, private: "PrivateSums") -> tuple[list[tuple[Batch, Batch]], list[int]]:
+    def private(self, t: int, private: PrivateSums) -> tuple[list[tuple[Batch, Batch]], list[int]]:
         """The secret samples of gradient t, maybe none, as in `apart`; and the seed of each."""
         train, numbers = self._task.train, self._indices[private.sample(t, len(self._indices))]
         seeds = [private.seed_of(t, index) for index in numbers.tolist()]
@@ -192,7 +192,7 @@ class MiniBatches:
         return features, labels
 
 
-def _shares(task: Task, schedule: Training) -> "Shares":
+def _shares(task: Task, schedule: Training) -> Shares:
     """See `Training.class_shares`. A simulation has no opening round, but all its nodes share the data."""
     if isinstance(schedule.class_shares, tuple):
         return schedule.class_shares

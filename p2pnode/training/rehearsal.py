@@ -10,7 +10,6 @@ import copy
 import re
 import warnings
 from collections.abc import Callable
-from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -30,10 +29,8 @@ _SUMMED_AT_ONCE = 2**18
 _NO_MEMORY = re.compile("out[ _]?of[ _]?(device_|host_)?memory|ALLOC_FAILED", re.IGNORECASE)
 """Other GPUs, and CUDA's libraries, raise a plain `RuntimeError` when memory runs out, so only its text tells."""
 
-Made = TypeVar("Made")
 
-
-def on_a_device_that_works(
+def on_a_device_that_works[Made](
     device: str, attempt: Callable[[str], Made], warn: Callable[[str], object] = lambda _: None
 ) -> Made:
     """Returns what `attempt` makes on the device with this name, such as a trainer that it has rehearsed there.

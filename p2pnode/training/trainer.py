@@ -109,10 +109,10 @@ class Trainer:
         *,
         autocast: bool = False,
         micro_batches: int = 1,
-        private: "PrivateSums | None" = None,
+        private: PrivateSums | None = None,
         home: Path | None = None,
-        common_epoch: "CommonEpoch | None" = None,
-        twin: "Trainer | None" = None,
+        common_epoch: CommonEpoch | None = None,
+        twin: Trainer | None = None,
     ) -> None:
         """Start from the common initial model.
 
@@ -219,7 +219,7 @@ class Trainer:
         """End the workers. The trainer then reads by itself."""
         self._batches.close()
 
-    def _make_sample_gradients(self) -> "SampleGradients | None":
+    def _make_sample_gradients(self) -> SampleGradients | None:
         norm = self._schedule.clip_samples
         if norm is None:
             return None
@@ -249,7 +249,7 @@ class Trainer:
         if self._samples is not None:
             self._samples.require_mean_loss(self.minibatch(0), self._batches.apart(0), lambda: self._layer_noise(0))
 
-    def _make_own_optimiser(self) -> "OwnOptimiser | None":
+    def _make_own_optimiser(self) -> OwnOptimiser | None:
         if self._task.optimiser is None:
             return None
         from p2pnode.training.optimizers.own_optimiser import OwnOptimiser
@@ -397,7 +397,7 @@ class Trainer:
         self._note_own_write()
         return taken
 
-    def weigh_by(self, weighting: "SizeReader") -> None:
+    def weigh_by(self, weighting: SizeReader) -> None:
         """See `Learner.weigh_by`. The built-in SGD has no second moment, so it states no sizes and is not weighed."""
         if self._own_optimiser is not None:
             self._weighting, self._observer = weighting, self._own_optimiser.observed(self.exchanged)

@@ -7,7 +7,7 @@ follow.
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,7 +29,7 @@ PRODUCTS_BYTES = 2**21
 More is used if that is needed to give each thread a few parts of the vectors to work on.
 """
 
-Scales: TypeAlias = Callable[[slice, Vector], None]
+type Scales = Callable[[slice, Vector], None]
 """Defines a norm: it writes a factor for each coordinate of a span into an array of whole blocks, in any thread."""
 
 

@@ -8,7 +8,7 @@ members hold alike, mainly the common model. An update's *base* is the state fro
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, TypeAlias
+from typing import Any
 
 from p2pnode.protocols.ballots import BallotTimer, Votes
 from p2pnode.protocols.effects import ReportFault
@@ -229,9 +229,9 @@ class PieceKept:
     digest: Digest
 
 
-MaskEvent: TypeAlias = UpdateChecked | MasksSummed | SeedsSealed | PieceKept
+MaskEvent = UpdateChecked | MasksSummed | SeedsSealed | PieceKept
 
-RoundEvent: TypeAlias = (
+RoundEvent = (
     RoundTimer | RoundReceived | Receiving | StateReady | UpdateKept | StateArrived | PeerMoved | Removed | MaskEvent
 )
 
@@ -290,7 +290,7 @@ class SendState:
     offset: int
 
 
-RoundJob: TypeAlias = InspectState | MakeUpdate | ApplyChoice | AdoptState | SendState
+RoundJob = InspectState | MakeUpdate | ApplyChoice | AdoptState | SendState
 
 # The following jobs on masked updates keep their order too. They need no state, and must not wait for the training.
 
@@ -339,7 +339,7 @@ class SealSeeds:
     update: Digest
 
 
-MaskJob: TypeAlias = CheckUpdate | SumMasks | SealSeeds
+MaskJob = CheckUpdate | SumMasks | SealSeeds
 
 # The following classes are the other effects.
 
@@ -452,7 +452,7 @@ class RoundsOver:
     """
 
 
-RoundAction: TypeAlias = RoundJob | MaskJob | SendRound | SendUpdate | Hurry | Keep | Forget | Outvoted | Tied | Blocked
+type RoundAction = RoundJob | MaskJob | SendRound | SendUpdate | Hurry | Keep | Forget | Outvoted | Tied | Blocked
 """The effects of the rounds that a node's core passes on to its runtime unchanged."""
 
-RoundEffect: TypeAlias = RoundAction | After | ReportFault | Notice | RoundsOver
+type RoundEffect = RoundAction | After | ReportFault | Notice | RoundsOver

@@ -8,13 +8,11 @@ from dataclasses import dataclass
 from functools import cached_property
 from hashlib import sha256
 from itertools import pairwise
-from typing import TypeAlias
 
-from p2pnode.protocols.ballots import Vote
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import Certificate, Echo, Proposal, UncertifiedHeader
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Signature, SigningRequest, Slot, Verify
-from p2pnode.protocols.votes import Signatures, all_hold, all_signed
+from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Signatures, Wish, all_hold, all_signed
 
 BYTES = 5
 """The element type in the header of an update: plain bytes, whose meaning the protocol does not know."""
@@ -25,7 +23,7 @@ PREFIX_BYTES = DIGEST_BYTES
 An update begins with the digest of the state from which it was computed, and a state with the name of its round.
 """
 
-Members: TypeAlias = tuple[PeerId, ...]
+type Members = tuple[PeerId, ...]
 
 
 def round_name(network: bytes, slot: Slot) -> bytes:
@@ -210,10 +208,10 @@ class CoinShares:
     shares: tuple[Digest, ...]
 
 
-Unmask: TypeAlias = WantSeeds | Seeds | CoinShares | Pieces
-Broadcasting: TypeAlias = Proposal | Echo | Certificate | UncertifiedHeader
-Choosing: TypeAlias = Listing | Missing | UnionOffer | Vote[Choice]
-Body: TypeAlias = Vouch | Begin | Broadcasting | Choosing | Fetch | Lacks | Seal | ModelCertificate | Unmask
+Unmask = WantSeeds | Seeds | CoinShares | Pieces
+Broadcasting = Proposal | Echo | Certificate | UncertifiedHeader
+Choosing = Listing | Missing | UnionOffer | Wish | Renewal[Choice] | Prepare | Commit[Choice] | Decision[Choice]
+Body = Vouch | Begin | Broadcasting | Choosing | Fetch | Lacks | Seal | ModelCertificate | Unmask
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,6 @@
 
 from collections.abc import Collection
 from dataclasses import replace
-from typing import TypeAlias
 
 from p2pnode.protocols.averaging import AveragingAgreement
 from p2pnode.protocols.broadcasts.kinds import BROADCASTS
@@ -10,7 +9,7 @@ from p2pnode.protocols.effects import Effect, Gathered
 from p2pnode.protocols.header import Digest, Header, PeerId, SigningRequest, Slot
 from p2pnode.protocols.steps.progress import Progress
 
-_Key: TypeAlias = tuple[int, int]
+type _Key = tuple[int, int]
 """The step and the exchange of an agreement."""
 
 

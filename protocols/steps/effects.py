@@ -4,7 +4,6 @@ A *job* is an effect that asks the caller to compute. The engine of rounds uses 
 """
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from p2pnode.protocols.effects import Effect, Evidence, Hello, Message
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -117,10 +116,10 @@ class SkipToEnd:
     """
 
 
-ComputeEvent: TypeAlias = UpdateReady | Aggregated | ModelReady | GradientReady
+type ComputeEvent = UpdateReady | Aggregated | ModelReady | GradientReady
 """The type of the events that report the result of one of the node's own computations."""
 
-StepEvent: TypeAlias = (
+type StepEvent = (
     Started | Connected | Received | VectorReceived | VectorInvalid | Stalled | SkipToEnd | Ends | ComputeEvent
 )
 """The type of all events that `StepProtocol` handles."""
@@ -207,7 +206,7 @@ class Finish:
     """The job of ending the training after the last step. The event `ResultReady` reports that the result is saved."""
 
 
-NodeEffect: TypeAlias = (
+type NodeEffect = (
     Effect | ComputeUpdate | ApplyGradient | ComputeGradient | CommitModel | PruneVectors | CatchUp | Finish
 )
 """The type of all effects that `StepProtocol` returns to its engine."""

@@ -112,7 +112,7 @@ def process_stat(pid):
     require_linux()
     try:
         state, parent = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[:2]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     return None if state in "ZX" else int(parent)
 

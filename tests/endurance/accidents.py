@@ -2,9 +2,9 @@
 
 import random
 from dataclasses import dataclass, replace
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, get_args
 
-Kind: TypeAlias = Literal["not finite", "SIGKILL", "SIGTERM", "absence", "length"]
+Kind = Literal["not finite", "SIGKILL", "SIGTERM", "absence", "length"]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
 *HONEST, ATTACKER = NAMES = tuple(f"node{index}" for index in range(5))

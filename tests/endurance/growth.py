@@ -55,7 +55,7 @@ def measure(node: NodeView, seconds: float) -> Sample | None:
         ticks = process.joinpath("stat").read_text(encoding="utf-8").rpartition(")")[2].split()[11:13]
         files, threads = (len(list((process / folder).iterdir())) for folder in ("fd", "task"))
         memory = psutil.Process(node.pid).memory_info().rss / 2**20
-    except (OSError, psutil.Error):
+    except OSError, psutil.Error:
         return None
     if not memory:
         return None

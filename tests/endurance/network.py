@@ -236,7 +236,7 @@ class Network:
         try:
             with _LOOPBACK.open(node.url("status"), timeout=ANSWER_S) as answer:
                 node.status = as_status(json.load(answer))
-        except (OSError, ValueError, HTTPException):  # it starts or ends
+        except OSError, ValueError, HTTPException:  # it starts or ends
             return False
         return True
 

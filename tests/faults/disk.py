@@ -152,7 +152,7 @@ class Disk:
         self._open: dict[int, tuple[str, Inode | None]] = {}
         self.restore()
 
-    def fork(self) -> "Disk":
+    def fork(self) -> Disk:
         """A copy as of now, without open files. Call `restore` before use."""
         twin = copy.copy(self)
         twin.before, twin._open = lambda operation: None, {}
@@ -161,7 +161,7 @@ class Disk:
         twin.witnessed = dict(self.witnessed)
         return twin
 
-    def restore(self) -> "Disk":
+    def restore(self) -> Disk:
         """Write this disk's content to the real files, and remove all others."""
         self.root.mkdir(exist_ok=True)
         files = _contents(self.names)

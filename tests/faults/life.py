@@ -49,7 +49,7 @@ class Ledger:
     put: int = 0
     saved: tuple[int | None, ...] = (None,)
 
-    def copy(self) -> "Ledger":
+    def copy(self) -> Ledger:
         return replace(self, sent=dict(self.sent), vectors=dict(self.vectors))
 
     def key(self) -> object:

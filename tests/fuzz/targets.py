@@ -141,7 +141,7 @@ def _file(data):
 def _reads_message(data):
     try:
         message = decode(data)
-    except (Malformed, NonCanonical):
+    except Malformed, NonCanonical:
         return False
     assert encode(message) == data
     return True
@@ -150,7 +150,7 @@ def _reads_message(data):
 def _reads_evidence(data):
     try:
         evidence = decode_evidence(data)
-    except (Malformed, NonCanonical):
+    except Malformed, NonCanonical:
         return False
     assert encode_evidence(evidence) == data
     return True
@@ -579,7 +579,7 @@ def _with_checksum(data):
             for name, each in deserialize(data)
         }
         header = json.loads(data[8 : 8 + struct.unpack_from("<Q", data)[0]])
-    except (SafetensorError, ValueError, KeyError, RecursionError):
+    except SafetensorError, ValueError, KeyError, RecursionError:
         return
     metadata = {key: value for key, value in header.get("__metadata__", {}).items() if key != "checksum"}
     yield _safetensors(tensors, metadata)

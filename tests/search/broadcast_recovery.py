@@ -74,7 +74,7 @@ class Round(NamedTuple):
     """Describes a round of a recovery in a trace."""
 
     title: str
-    recovery: "Recovery"
+    recovery: Recovery
     groups: tuple[int, ...]
 
     def __str__(self):

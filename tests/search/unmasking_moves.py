@@ -24,7 +24,7 @@ class Phase(Enum):
 class State(NamedTuple):
     """One member's real objects, and what the search knows about the member. A restart resets all from `phase` on."""
 
-    member: "MemberMoves"
+    member: MemberMoves
     core: int
     worker: int
     slot: Slot

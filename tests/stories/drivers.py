@@ -98,7 +98,7 @@ class _Thread:
             cli.run(0.0)
         except SystemExit as ended:
             code = ended.code or 0
-        except (asyncio.CancelledError, KeyboardInterrupt):
+        except asyncio.CancelledError, KeyboardInterrupt:
             code = EXIT_INTERRUPTED
         except Exception:
             traceback.print_exc()

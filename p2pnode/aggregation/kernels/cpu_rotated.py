@@ -7,7 +7,7 @@ There it rotates, trims and rotates back, with one block in each lane of a regis
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial, reduce
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -32,7 +32,7 @@ SHARE_MIN = 16
 TABLES_MAX = 256
 """This many tables of tiles stay in the cache. Each slice of a model needs one."""
 
-Table: TypeAlias = NDArray[np.int64]
+type Table = NDArray[np.int64]
 """A table has the fields of one tile in each row."""
 
 _SIGNS = np.tile(SIGNS, 2)

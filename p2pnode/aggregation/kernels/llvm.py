@@ -23,7 +23,7 @@ import weakref
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial, reduce, wraps
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 import llvmlite.binding as llvm
 from llvmlite import ir
@@ -52,8 +52,6 @@ _LOCK = threading.RLock()
 # held by a thread that the child lacks.
 os.register_at_fork(before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release)
 
-Arguments = ParamSpec("Arguments")
-Code = TypeVar("Code")
 
 type_pointer, type_index = ir.PointerType(), ir.IntType(64)
 
@@ -104,7 +102,7 @@ def widest(form: Format) -> Format:
         return Format(form.bits, 16) if llvm.get_host_cpu_features().get("avx512f") else form
 
 
-def cached(make: Callable[Arguments, Code]) -> Callable[Arguments, Code]:
+def cached[**Arguments, Code](make: Callable[Arguments, Code]) -> Callable[Arguments, Code]:
     """Caches a function that returns a kernel or a code generator, for its last `KERNELS_MAX` different arguments.
 
     Threads that ask for the same result at once share one call, which `lru_cache` alone does not ensure. A thread that
@@ -274,21 +272,21 @@ def mean_around_ranks(first: int, stop: int, keep: int) -> Mean:
     is kept.
     """
 
-    def mean(lanes: "Lanes", bits: list[Value]) -> list[Value]:
+    def mean(lanes: Lanes, bits: list[Value]) -> list[Value]:
         ordered = lanes.ranks(bits, 0, len(bits))
         return [lanes.mean(lanes.nearest(ordered, lanes.mean(ordered[first:stop]), keep))]
 
     return mean
 
 
-def mean_of_all(lanes: "Lanes", bits: list[Value]) -> list[Value]:
+def mean_of_all(lanes: Lanes, bits: list[Value]) -> list[Value]:
     """Emits code for the plain coordinate-wise mean of all rows, added in the given order, and returns it as the only
     output row.
     """
     return [lanes.mean([lanes.widen(row) for row in bits])]
 
 
-def unchanged(lanes: "Lanes", bits: list[Value]) -> list[Value]:
+def unchanged(lanes: Lanes, bits: list[Value]) -> list[Value]:
     """Emits code that only converts each input row to float64, and returns all of them as output rows, without
     averaging.
     """

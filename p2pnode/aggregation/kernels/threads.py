@@ -9,13 +9,10 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TypeVar
 
 import numpy as np
 
 from p2pnode.aggregation.kernels import openmp
-
-Part = TypeVar("Part")
 
 PARTS_MIN = 4
 """The fewest parts of a pass over vectors for which `share` uses several threads.
@@ -49,7 +46,7 @@ def granted() -> int:
     return _granted or torch.get_num_threads()
 
 
-def share(work: Callable[[Iterator[Part]], None], parts: Sequence[Part]) -> None:
+def share[Part](work: Callable[[Iterator[Part]], None], parts: Sequence[Part]) -> None:
     """Processes `parts` of a pass over vectors in parallel, in the number of threads that `granted` returns.
 
     `work` is called once in each thread, and takes parts from a shared iterator until none is left. With fewer than
@@ -61,7 +58,7 @@ def share(work: Callable[[Iterator[Part]], None], parts: Sequence[Part]) -> None
         share_among(granted(), work, parts)
 
 
-def share_among(threads: int, work: Callable[[Iterator[Part]], None], parts: Sequence[Part]) -> None:
+def share_among[Part](threads: int, work: Callable[[Iterator[Part]], None], parts: Sequence[Part]) -> None:
     """Processes `parts` in parallel in up to `threads` threads, including the calling one, and returns when all are
     done.
 

@@ -63,7 +63,7 @@ class WeightedPoints:
     def __len__(self) -> int:
         return len(self.weights)
 
-    def combined(self, weights: Array) -> "WeightedPoints":
+    def combined(self, weights: Array) -> WeightedPoints:
         """Return k new points, each a weighted sum of these m points, for `weights` of shape (k, m)."""
         sums = WeightedPoints(self.rows)
         sums.weights, sums._given = weights @ self.weights, self if self._given is None else self._given

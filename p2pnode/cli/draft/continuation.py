@@ -96,7 +96,7 @@ class Certified:
         form = weights.read(self.files.start, as_stored=True) if has_start else (tensors, metadata)
         return weights.in_form_of(*form, weights.plain_names(tensors) | own, about, self.files.model)
 
-    def _own_weights(self) -> dict[str, "Tensor"]:
+    def _own_weights(self) -> dict[str, Tensor]:
         """Returns the initial values of the weights that must not leave this site. A certified model must have none."""
         from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
 
@@ -144,7 +144,7 @@ class Kept(Certified):
     option: ClassVar[str] = "--kept"
 
     @classmethod
-    def of(cls, run: Run, index: KeptModels, step: int) -> "Kept":
+    def of(cls, run: Run, index: KeptModels, step: int) -> Kept:
         files = with_kept_model(run.files, step)
         went_on = run.genesis is None or step < run.genesis.training.steps
         return cls(run.number, files, Genesis.load(files.genesis), extended=went_on, step=step, own=index.own)
@@ -153,7 +153,7 @@ class Kept(Certified):
     def name(self) -> str:
         return f"the model after {self.step} steps of run {self.number}"
 
-    def _own_weights(self) -> dict[str, "Tensor"]:
+    def _own_weights(self) -> dict[str, Tensor]:
         from p2pnode.training.parameters.start_weights import Start
 
         initial = Start(self.files)

@@ -151,7 +151,7 @@ def given_schema(data: Data) -> DataSchema | None:
     return schema
 
 
-def plan_own_data(data: Data, chosen: Choices, schema: DataSchema | None, spec: "TaskSpec | None") -> DataPlan:
+def plan_own_data(data: Data, chosen: Choices, schema: DataSchema | None, spec: TaskSpec | None) -> DataPlan:
     """The plan of a task or a script.
 
     Raises:
@@ -257,7 +257,7 @@ def check_tables(schema: DataSchema, data: Data) -> list[bytes]:
     return _checked_tables(schema, data, private=False)[0]
 
 
-def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[list[bytes], list["Numbers"]]:
+def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[list[bytes], list[Numbers]]:
     """The statistics and the training rows of each table."""
     from p2pnode.cli.draft.table_overview import TableOverview
     from p2pnode.sitedata.statistics import report
@@ -347,7 +347,7 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
     return DataPlan(checked, sites, [*map(len, trains)], class_counts)
 
 
-def _coarse_statistics(schema: DataSchema, reports: Sequence[bytes]) -> "Scaler":
+def _coarse_statistics(schema: DataSchema, reports: Sequence[bytes]) -> Scaler:
     """Those of the tables at hand, for a private network, whose other sites then send none.
 
     Raises:
@@ -377,7 +377,7 @@ def _coarse_statistics(schema: DataSchema, reports: Sequence[bytes]) -> "Scaler"
     return scaler
 
 
-def _fix_statistics(values: dict[str, Any], schema: DataSchema, scaler: "Scaler") -> None:
+def _fix_statistics(values: dict[str, Any], schema: DataSchema, scaler: Scaler) -> None:
     """Put the statistics of the tables at hand into a schema's values, for a network that cannot agree on any."""
     entries = (*values["columns"], values.get("exposure"), values["target"])
     columns = {column["name"]: column for column in filter(None, entries)}

@@ -43,9 +43,9 @@ class Draft:
     """
 
     values: dict[str, Any]
-    spec: "TaskSpec | None"
+    spec: TaskSpec | None
     plan: DataPlan
-    found: "Description | None" = None
+    found: Description | None = None
 
     @property
     def recipe(self) -> str:
@@ -180,7 +180,7 @@ def data_folder(task: str, data_dir: Path | None) -> str | None:
     return None if data_dir is None else str(data_dir.resolve())
 
 
-def _public_note(spec: "TaskSpec", *, public: bool, travels: bool) -> str | None:
+def _public_note(spec: TaskSpec, *, public: bool, travels: bool) -> str | None:
     size = f"{spec.public_bytes:,} bytes"
     if public and spec.public_bytes:
         return f"each site loads {size} of pretrained weights by itself, and {len(spec.start):,} bytes travel"
@@ -205,11 +205,11 @@ def _samples(chosen: Choices, plan: DataPlan, sites: int) -> Sequence[int]:
     return samples_at_hand(chosen.task, chosen.data_dir, sites)
 
 
-def _keeps_statistics(spec: "TaskSpec | None") -> bool:
+def _keeps_statistics(spec: TaskSpec | None) -> bool:
     return spec is not None and "scaling" in spec.model
 
 
-def _task_spec(chosen: Choices, near: Path | None) -> "TaskSpec | None":
+def _task_spec(chosen: Choices, near: Path | None) -> TaskSpec | None:
     """The description of a user's task or initial weights; None for a task of the catalogue."""
     if not is_code_reference(chosen.task):
         data_folder(chosen.task, chosen.data_dir)
@@ -218,7 +218,7 @@ def _task_spec(chosen: Choices, near: Path | None) -> "TaskSpec | None":
     return _described(chosen, near)
 
 
-def _plugin_spec(chosen: Choices, near: Path | None) -> "TaskSpec | None":
+def _plugin_spec(chosen: Choices, near: Path | None) -> TaskSpec | None:
     """Returns the initial weights of a plug-in's task, which must travel, since only built-in tasks draw them exactly.
 
     The result is None for a built-in task, and for a plug-in that cannot build its model on this machine.
@@ -239,7 +239,7 @@ def _plugin_spec(chosen: Choices, near: Path | None) -> "TaskSpec | None":
         return None
 
 
-def _described(chosen: Choices, near: Path | None) -> "TaskSpec":
+def _described(chosen: Choices, near: Path | None) -> TaskSpec:
     from p2pnode.node.runtime.task_setup import describe_task
 
     near = near and near.absolute()  # The task's code may change the directory.
@@ -248,7 +248,7 @@ def _described(chosen: Choices, near: Path | None) -> "TaskSpec":
     )
 
 
-def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPlan, tell: Tell) -> dict[str, Any]:
+def _values(chosen: Choices, facts: Facts, spec: TaskSpec | None, plan: DataPlan, tell: Tell) -> dict[str, Any]:
     facts = replace(facts, coded=spec is not None and not plan.is_of_tables)
     chosen = with_facts(chosen, _of_spec(facts, spec))
     facts = chosen.facts
@@ -296,7 +296,7 @@ def _schedule_of_tables(chosen: Choices, schema: DataSchema) -> tuple[Mapping[st
     return wishes, schedule.defaults(schema, local_steps, private=private)
 
 
-def _of_spec(facts: Facts, spec: "TaskSpec | None") -> Facts:
+def _of_spec(facts: Facts, spec: TaskSpec | None) -> Facts:
     if spec is None:
         return facts
     names = ("own_optimiser", "personal", "opponents", "balanced", "splits", "running_statistics", "evaluates")

@@ -50,7 +50,7 @@ class Trial:
 
 def script_spec(
     command: Sequence[str], chosen: Choices, trial: Trial | None, near: Path | None = None, cwd: str | None = None
-) -> tuple["TaskSpec", Description]:
+) -> tuple[TaskSpec, Description]:
     """Run a script until it attaches, and describe it as a task. Its initial weights will go `near` this path.
 
     The script starts in the folder `cwd`, by default in the present one.

@@ -65,7 +65,7 @@ def is_of_tables_only(chosen: Choices, schema: DataSchema | None) -> bool:
     return found
 
 
-def of_tables(file: Path, data: Data, given: DataSchema | None) -> tuple[DataSchema, "TaskSpec"]:
+def of_tables(file: Path, data: Data, given: DataSchema | None) -> tuple[DataSchema, TaskSpec]:
     """The schema and the initial weights of a network that begins with this exported model.
 
     Args:
@@ -103,7 +103,7 @@ def of_tables(file: Path, data: Data, given: DataSchema | None) -> tuple[DataSch
     return schema, TaskSpec(TABLE_DEFAULTS, None, fingerprint, start)
 
 
-def with_statistics(spec: "TaskSpec", file: Path, schema: DataSchema | None) -> "TaskSpec":
+def with_statistics(spec: TaskSpec, file: Path, schema: DataSchema | None) -> TaskSpec:
     """A task that standardizes the same columns as the model in this file, with the statistics of that model."""
     before, scaler = trained_on(file)
     if not scaler.centre or (schema and schema.statistics == "schema" and Scaler.of_schema(schema) == scaler):

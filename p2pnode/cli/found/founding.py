@@ -75,7 +75,7 @@ class JoiningSite:
         return {key: value for key, value in given.items() if value is not None}
 
     @classmethod
-    def of_founder(cls, draft: Genesis, chosen: Choices, spec: "TaskSpec | None", plan: DataPlan) -> "JoiningSite":
+    def of_founder(cls, draft: Genesis, chosen: Choices, spec: TaskSpec | None, plan: DataPlan) -> JoiningSite:
         if len(plan.sites) > 1:
             raise ConfigError(
                 "--table: give only this site's. Each other site checks its own when it joins",
@@ -224,7 +224,7 @@ def repeats(earlier: Genesis, draft: Genesis, chosen: Choices) -> bool:
     return all(one.startswith("training.model.start:") and chosen.start is None for one in changes(earlier, draft))
 
 
-def stage_terms(applicant: Applicant, terms: Terms, spec: "TaskSpec | None", chosen: Choices) -> Terms:
+def stage_terms(applicant: Applicant, terms: Terms, spec: TaskSpec | None, chosen: Choices) -> Terms:
     """Stage the founder's offer. Returns its terms with the initial weights.
 
     A script may draw other initial weights in each run. If nothing else differs, those that a site has accepted stay.
@@ -290,9 +290,7 @@ def serve_terms(
     return hosting.serve(applicant, terms, memory, everywhere, ready, install, card, expected=addresses)
 
 
-def compare_past(
-    applicant: Applicant, guest: "Guest", terms: Terms, founder: Member, patience_s: float
-) -> list[Finding]:
+def compare_past(applicant: Applicant, guest: Guest, terms: Terms, founder: Member, patience_s: float) -> list[Finding]:
     """As a guest: a note if the founder knows of steps that this home has forgotten. The founder checks the reverse."""
     if not applicant.home.key.exists():
         return []
@@ -300,7 +298,7 @@ def compare_past(
     return forgotten(applicant.home, applicant.name, founder.name, past)
 
 
-def fetch_and_check(applicant: Applicant, guest: "Guest", terms: Terms, config: NodeConfig, patience_s: float) -> None:
+def fetch_and_check(applicant: Applicant, guest: Guest, terms: Terms, config: NodeConfig, patience_s: float) -> None:
     """As a guest: stage the offer with its initial weights, and check this site against it."""
     applicant.stage(terms.draft)
     if terms.start_bytes:
@@ -312,7 +310,7 @@ def fetch_and_check(applicant: Applicant, guest: "Guest", terms: Terms, config: 
     check_site(applicant, terms.draft, config)
 
 
-def accept(applicant: Applicant, guest: "Guest", terms: Terms, card: Member | None, *known: Member) -> Genesis:
+def accept(applicant: Applicant, guest: Guest, terms: Terms, card: Member | None, *known: Member) -> Genesis:
     """As a guest: accept, and wait for the other sites. The genesis has the terms, and these cards."""
 
     def waiting(names: Sequence[str]) -> None:

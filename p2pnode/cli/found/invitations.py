@@ -379,7 +379,7 @@ def _replaced(home: Home, ticket: Invitation, *, named: bool) -> list[Row]:
     return [("replaces", f"{which} in {home.path}, whose key and settings stay")]
 
 
-def _offer(guest: "Guest", ticket: Invitation, patience_s: float) -> Terms:
+def _offer(guest: Guest, ticket: Invitation, patience_s: float) -> Terms:
     from p2pnode.node.membership.founding.guest import NoAnswer
 
     try:

@@ -7,7 +7,7 @@ The content comes from the scores in the runs' results. Those of peers are claim
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import TypeVar, cast
+from typing import cast
 
 from p2pnode.cli.inspect.site_report import read_results
 from p2pnode.config.genesis import Genesis
@@ -20,8 +20,6 @@ from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.sitedata.evaluation.pooling import Figure, Summary, mean_change, pooled
 from p2pnode.storage.homes.run_sets import RunSet
 from p2pnode.storage.homes.runs import Run, Runs
-
-_Score = TypeVar("_Score", ScoreJson, ValidationScoreJson)
 
 _HIGHER_IS_BETTER = {
     **dict.fromkeys(("AUC", "C-index", "accuracy"), True),
@@ -125,7 +123,7 @@ def _scores_of(runs: Sequence[Run | None], absent: str) -> _RunScores:
     return found
 
 
-def _as_claimed(own: _Score) -> _Score:
+def _as_claimed[Scored: (ScoreJson, ValidationScoreJson)](own: Scored) -> Scored:
     """Returns a site's own score with the names that its metrics would have in a claim, which cuts long ones."""
     claim = decode(encode(Claim(Score(0.0, metrics=dict.fromkeys(own["metrics"], 0.0)))))
     assert claim is not None

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from html import escape
 from pathlib import Path
-from typing import TypeAlias
 
 from p2pnode.cli.failures import failure_near, failure_of
 from p2pnode.cli.inspect import (
@@ -66,7 +65,7 @@ from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.results import FILE, Record, records_in
 from p2pnode.testbed.experiments.summary import Spread, metric_in
 
-_Data: TypeAlias = SiteReportJson | TestnetReportJson | ExperimentReportJson
+type _Data = SiteReportJson | TestnetReportJson | ExperimentReportJson
 
 _SCRIPTS = ("draw.js", "joining.js", "scores.js", "site.js", "report.js")
 

@@ -117,7 +117,7 @@ def _left_out(model: Path) -> dict[str, str]:
     return {"left_out": label.left_out}
 
 
-def _set_of(model: Path, loaded: "TableModel") -> "TableSet | None":
+def _set_of(model: Path, loaded: TableModel) -> TableSet | None:
     """Returns the model's set if that is complete. An incomplete one gives a warning, and no support at all."""
     from p2pnode.export.set_files import find_set
     from p2pnode.export.supported_tables import TableSet

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import TypeVar
 
 from p2pnode.cli.operate.doctor_network import judge
 from p2pnode.cli.operate.home_situation import situation_of
@@ -35,8 +34,6 @@ from p2pnode.system.access import DENIED, denial
 from p2pnode.system.network_name import network_name
 from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.training.devices import resolve_devices
-
-Known = TypeVar("Known")
 
 _BASE_BYTES = 300 * 2**20
 """Memory of a node with a small model, mostly torch."""
@@ -150,7 +147,7 @@ class _Examination:
             self.findings.append(Finding.of("data", "note", note))
         return task.dimension
 
-    def _try(self, check: str, act: Callable[[], Known], describe: Callable[[Known], str]) -> Known | None:
+    def _try[Known](self, check: str, act: Callable[[], Known], describe: Callable[[Known], str]) -> Known | None:
         """The result of `act`, or None and a finding for its error."""
         try:
             known = act()

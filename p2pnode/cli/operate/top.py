@@ -12,7 +12,7 @@ from concurrent.futures import Executor, Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import ParamSpec, TypeAlias, TypedDict, TypeVar, final
+from typing import TypedDict, final
 
 import typer
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -48,9 +48,6 @@ _STEPS_MIN, _WATCHED_MIN_S = 3, 5.0
 """A speed needs so many steps, or so much time. Half a second of slow rounds would show none, or one too many."""
 
 _NUMBERS = ("step", "steps/s", "loss", "accuracy", "MiB")
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
 @final
@@ -91,7 +88,7 @@ class AnsweredRowJson(TypedDict):
     proposals: list[ProposalJson]
 
 
-RowJson: TypeAlias = AnsweredRowJson | UnansweredRowJson
+type RowJson = AnsweredRowJson | UnansweredRowJson
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,8 +154,8 @@ def _natural_order(name: str) -> list[tuple[int, str]]:
 class _DaemonThreads(Executor):
     """Runs each job in a thread of its own. Unlike that of a pool, a thread that hangs does not delay the exit."""
 
-    def submit(self, job: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
-        future: Future[_T] = Future()
+    def submit[**P, T](self, job: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future: Future[T] = Future()
 
         def run() -> None:
             try:

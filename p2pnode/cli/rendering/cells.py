@@ -13,7 +13,7 @@ ID_DIGITS = 8
 """Hexadecimal digits by which a proposal is shown. Fewer are enough to name one."""
 
 
-def pairs(title: str, rows: Mapping[str, "str | Text"]) -> Table:
+def pairs(title: str, rows: Mapping[str, str | Text]) -> Table:
     """A table of names and values."""
     table = Table(show_header=False, title=title, title_justify="left")
     for _ in ("name", "value"):

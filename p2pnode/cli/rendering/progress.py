@@ -56,7 +56,7 @@ class _Display:
 class Progress(_Display):
     """The progress of a testnet."""
 
-    def __init__(self, console: Console, plan: "TestnetConfig", *, quiet: bool) -> None:
+    def __init__(self, console: Console, plan: TestnetConfig, *, quiet: bool) -> None:
         super().__init__(console, Live(console=console, transient=True, refresh_per_second=4), quiet=quiet)
         self._plan = plan
         self._first: tuple[str, int, float] | None = None
@@ -64,7 +64,7 @@ class Progress(_Display):
         self._left = (0, "")
         """The step at which the time left was last estimated, and its words."""
 
-    def show(self, nodes: "list[NodeView]") -> None:
+    def show(self, nodes: list[NodeView]) -> None:
         from p2pnode.testbed.testnet.dashboard import headlines_of
         from p2pnode.testbed.testnet.supervision import describe_run
 
@@ -111,7 +111,7 @@ class Bar(_Display):
             self._print(f"{done} of {self._total} {words}")
 
 
-def _live_table(nodes: "list[NodeView]", plan: "TestnetConfig") -> Table:
+def _live_table(nodes: list[NodeView], plan: TestnetConfig) -> Table:
     table = Table(title=f"{plan.nodes} nodes, {plan.byzantine} Byzantine", title_justify="left")
     for name in ("node", "step", "loss", "accuracy", "phase", "waiting for"):
         table.add_column(name, justify="right" if name in ("step", "loss", "accuracy") else "left")
@@ -128,7 +128,7 @@ def _live_table(nodes: "list[NodeView]", plan: "TestnetConfig") -> Table:
     return table
 
 
-def _long_work(node: "NodeView") -> str | None:
+def _long_work(node: NodeView) -> str | None:
     """What a node does, if it starts or its phase is long enough to read about."""
     from p2pnode.testbed.testnet.supervision import work_of
 
@@ -137,7 +137,7 @@ def _long_work(node: "NodeView") -> str | None:
     return work_of(node) if not node.latest or node.latest.get("phase_seconds", 0) >= 1 else None
 
 
-def _line(nodes: "list[NodeView]", plan: "TestnetConfig") -> str:
+def _line(nodes: list[NodeView], plan: TestnetConfig) -> str:
     known = [(node, node.latest) for node in nodes if node.honest and node.exit is None and node.latest]
     if not known and any(node.honest and node.result for node in nodes):
         return "finishing"

@@ -33,7 +33,7 @@ def evaluation(result: MeasuredJson) -> Table:
     return pairs(f"{result['model']}, {result['task']}", rows)
 
 
-def signed_data(result: "SignedDataJson") -> str:
+def signed_data(result: SignedDataJson) -> str:
     """A signed data set and its keys."""
     return (
         f"data        {result['data']}: {result['signed']:,} of {result['samples']:,} samples signed\n"
@@ -42,7 +42,7 @@ def signed_data(result: "SignedDataJson") -> str:
     )
 
 
-def audits(result: "AuditsJson") -> Table:
+def audits(result: AuditsJson) -> Table:
     """The audit of models by taggants."""
     caption = "Below 1e-06 is strong evidence. A high probability does not clear a model."
     table = Table("model", "hits", "probability by chance", caption=caption, caption_justify="left")
@@ -61,7 +61,7 @@ def findings(found: Sequence[FindingJson]) -> Table:
     return table
 
 
-def simulation(result: "SweepJson") -> Table:
+def simulation(result: SweepJson) -> Table:
     """The result of many simulated runs."""
     rows: dict[str, str | Text] = {
         "runs": f"{result['runs']:,}",
@@ -83,7 +83,7 @@ def simulation(result: "SweepJson") -> Table:
     return pairs(title, rows)
 
 
-def violations(result: "SweepJson") -> list[str]:
+def violations(result: SweepJson) -> list[str]:
     """The first runs that broke a guarantee, with the commands that repeat them."""
     lines = [f"seed {one['seed']}: {one['found']}\n  {one['replay']}" for one in result["broken"][:_VIOLATIONS_MAX]]
     more = len(result["broken"]) - _VIOLATIONS_MAX

@@ -94,8 +94,8 @@ def experiment(
 
 
 def _with_worst_attacks(
-    planned: "Experiment", results: "Store", run: Callable[["Experiment", "Store"], None]
-) -> tuple["Experiment", list["WorstAttack"]]:
+    planned: Experiment, results: Store, run: Callable[[Experiment, Store], None]
+) -> tuple[Experiment, list[WorstAttack]]:
     """Runs the searches that the experiment asks for. Their trials are kept apart from its results."""
     from p2pnode.testbed.attacks.registry import WORST
     from p2pnode.testbed.experiments.results import Store
@@ -112,7 +112,7 @@ def _with_worst_attacks(
         return WorstAttacks(planned, store, lambda some: run(some, store), tell).find(results)
 
 
-def _run_trials(planned: "Experiment", store: "Store", engine: str, workers: int, *, quiet: bool) -> None:
+def _run_trials(planned: Experiment, store: Store, engine: str, workers: int, *, quiet: bool) -> None:
     """Run the trials that have no result yet. After a signal, finished results are kept."""
     from p2pnode.testbed.experiments.engine import local, run_trials
     from p2pnode.testbed.experiments.progress import ProgressDisplay

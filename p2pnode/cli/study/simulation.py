@@ -148,7 +148,7 @@ def simulate(
     _simulate(sweep, range(runs.first_seed, runs.first_seed + runs.seeds), show=show, as_json=as_json)
 
 
-def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> "Sweep":
+def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> Sweep:
     from p2pnode.testbed.simulation.rounds.proposals import CHANGES, possible_changes
     from p2pnode.testbed.simulation.scenario import ADJACENT, TWINS, training_settings
     from p2pnode.testbed.simulation.sweep import (
@@ -230,7 +230,7 @@ def _shared_schedule(chosen: Choices, committee: SimulatedNodes) -> dict[str, An
     return {name: training[name] for name in (*SCHEDULE, "clip", "clip_samples", "noise_multiplier") if name != "steps"}
 
 
-def _simulate(sweep: "Sweep", seeds: range, *, show: bool, as_json: bool) -> None:
+def _simulate(sweep: Sweep, seeds: range, *, show: bool, as_json: bool) -> None:
     from p2pnode.testbed.simulation.sweep import draw, run_all, summary
 
     began = time.monotonic()

@@ -265,7 +265,7 @@ def _plan(
     script: tuple[str, ...],
     machines: Machines,
     tell: Tell,
-) -> "TestnetConfig":
+) -> TestnetConfig:
     from p2pnode.testbed.testnet import placement
     from p2pnode.testbed.testnet.scripts import require_no_attack_on_data
     from p2pnode.testbed.testnet.testnet import POLL_S, TestnetConfig
@@ -387,7 +387,7 @@ def _refuse_poisons(share: float, attacks: tuple[str, ...]) -> None:
             )
 
 
-def _check_containers(plan: "TestnetConfig", task: str) -> None:
+def _check_containers(plan: TestnetConfig, task: str) -> None:
     """Reject options that need access to a node's process or files."""
     for option, reason in (
         (plan.script and "engine containers", "your script is not in the image"),
@@ -414,7 +414,7 @@ def _with_gradient_descent(chosen: Choices, perturb: str) -> Choices:
     return chosen | {"newton": False}
 
 
-def _perturbations(plan: "TestnetConfig", perturbing: Perturbing, engine: str) -> "Perturbations | None":
+def _perturbations(plan: TestnetConfig, perturbing: Perturbing, engine: str) -> Perturbations | None:
     """The faults to inject, checked against the plan."""
     from p2pnode.testbed.testnet.perturbations import RANDOM, Perturbations, draw
     from p2pnode.testbed.testnet.perturbed_testnet import topology
@@ -450,7 +450,7 @@ def _perturbations(plan: "TestnetConfig", perturbing: Perturbing, engine: str) -
     return drawn
 
 
-def _provider(machines: Machines, nodes: int) -> "AbstractContextManager[Provider | None]":
+def _provider(machines: Machines, nodes: int) -> AbstractContextManager[Provider | None]:
     """Where the nodes run; None for plain processes."""
     engine = one_of("engine", machines.engine, ENGINES)
     for option, value, needed in (
@@ -482,7 +482,7 @@ def stop_signals() -> list[signal.Signals]:
 
 
 def _run(
-    plan: "TestnetConfig", perturbations: "Perturbations | None", began: float, *, quiet: bool, page: bool
+    plan: TestnetConfig, perturbations: Perturbations | None, began: float, *, quiet: bool, page: bool
 ) -> SummaryJson:
     """Run the testnet with a live display, and return its summary."""
     import asyncio
@@ -501,7 +501,7 @@ def _run(
     if NetworkFolder(plan.out).genesis.exists() and not quiet:
         print_status("[bold]note[/]", f"the earlier run moves to {plan.out}.1, or to the next free number")
 
-    def stop(task: "asyncio.Task[Any]") -> None:
+    def stop(task: asyncio.Task[Any]) -> None:
         if not task.cancelling():  # supervisors repeat their signals
             task.cancel()
             streams.hurry()

@@ -13,7 +13,6 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import TypeAlias
 
 import blake3
 from cryptography import x509
@@ -48,7 +47,7 @@ _LONG_AGO = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 _FOREIGN = (UnsupportedAlgorithm, x509.InvalidVersion, InternalError)
 """The library `cryptography` raises these errors for kinds of keys and certificates that it does not support."""
 
-PassphrasePrompt: TypeAlias = Callable[[], bytes]
+type PassphrasePrompt = Callable[[], bytes]
 """A function of this type returns the passphrase of an encrypted key file. It is never called for an unencrypted one.
 """
 
@@ -114,17 +113,17 @@ class NodeKey:
         self._signing = SigningKey(key.private_bytes_raw())
 
     @classmethod
-    def generate(cls) -> "NodeKey":
+    def generate(cls) -> NodeKey:
         """Return a new random key."""
         return cls(Ed25519PrivateKey.generate())
 
     @classmethod
-    def of_seed(cls, seed: bytes) -> "NodeKey":
+    def of_seed(cls, seed: bytes) -> NodeKey:
         """Return the key whose 32 private bytes are `seed`. Simulations use this to get the same keys in every run."""
         return cls(Ed25519PrivateKey.from_private_bytes(seed))
 
     @classmethod
-    def load(cls, path: Path, ask: PassphrasePrompt = no_passphrase) -> "NodeKey":
+    def load(cls, path: Path, ask: PassphrasePrompt = no_passphrase) -> NodeKey:
         """Read a private key from its file. If the file is encrypted, call `ask` for the passphrase.
 
         Raises:
@@ -333,7 +332,7 @@ class SignatureVerifier:
         return True
 
 
-Signed: TypeAlias = tuple[PeerId, bytes, Signature]
+Signed = tuple[PeerId, bytes, Signature]
 """A tuple of this type holds a member's index, a statement, and what is claimed to be that member's signature on it."""
 
 
@@ -426,7 +425,7 @@ def certified_hosts(pem: bytes) -> list[str]:
     try:
         extensions = x509.load_pem_x509_certificates(pem)[0].extensions
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         return []
     ips = (f"[{ip}]" if ip.version == 6 else str(ip) for ip in names.get_values_for_type(x509.IPAddress))
     return [*(name for name in names.get_values_for_type(x509.DNSName) if "*" not in name), *ips]

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, get_args
+from typing import Annotated, Any, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, field_validator
 from pydantic_core import ErrorDetails
@@ -75,10 +75,7 @@ class Settings(BaseModel):
         return value
 
 
-Table = TypeVar("Table", bound=Settings)
-
-
-def check(
+def check[Table: Settings](
     table: type[Table],
     values: Mapping[str, Any],
     source: str | Path,
@@ -117,7 +114,7 @@ def check(
         raise ConfigError(text, remedy="\n".join(lines), code="settings.invalid") from None
 
 
-def load(table: type[Table], path: Path, remedy: str) -> Table:
+def load[Table: Settings](table: type[Table], path: Path, remedy: str) -> Table:
     """Returns the values of a TOML file as a `table`. An error omits the values, since people paste it into reports.
 
     Raises:

@@ -81,5 +81,5 @@ def _locate(detail: ErrorDetails, values: Mapping[str, Any]) -> tuple[str, str]:
 def _shown(value: object) -> str:
     try:
         return repr(str(value)[:_SHOWN_MAX])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return f"a {type(value).__name__} too large to show"

@@ -150,7 +150,7 @@ class Home(_Folder):
     pid = _File("pid", "Process id of the running node, which locks the file.")
     script_pid = _File("script.pid", "Process id of the `p2pnode run` whose script is running, which locks the file.")
 
-    def for_script(self) -> "Home":
+    def for_script(self) -> Home:
         """Return a view of the home whose lock is that of the command that runs a script. The node takes the other."""
         return RunHome(self.path, {self.pid.name: self.script_pid})
 

@@ -206,7 +206,7 @@ class NodeConfig(Settings):
         return max(self.shutdown_grace_s, self.first_wait)
 
     @classmethod
-    def load(cls, path: Path) -> "NodeConfig":
+    def load(cls, path: Path) -> NodeConfig:
         """Read and check the node's settings from the `node.toml` at `path`.
 
         Raises:

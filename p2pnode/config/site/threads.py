@@ -44,7 +44,7 @@ def prepare_libraries() -> None:
         os.environ.setdefault(name, value)
 
 
-def threads_for(genesis: "Genesis | None" = None, nodes: int = 1) -> int:
+def threads_for(genesis: Genesis | None = None, nodes: int = 1) -> int:
     """Return the default number of CPU threads for each node, if `nodes` nodes share this machine.
 
     Each node gets an equal share of the usable cores, but no more than the user's `OMP_NUM_THREADS`. The setting

@@ -6,7 +6,7 @@ and its two low bits name the cause. All that follows from these bytes has the s
 
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
-from typing import Literal, NamedTuple, TypeAlias, get_args
+from typing import Literal, NamedTuple, get_args
 
 import numpy as np
 from blake3 import blake3
@@ -18,7 +18,7 @@ from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
-Cause: TypeAlias = Literal["length", "work", "sway", "drift"]
+Cause = Literal["length", "work", "sway", "drift"]
 
 _CAUSE_BITS = 2
 

@@ -9,7 +9,7 @@ and the places could pull where the fold is blind, so both follow from a node's 
 import math
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 from blake3 import blake3
@@ -21,7 +21,7 @@ from p2pnode.defence.updates import Updates
 from p2pnode.updates.kernels import SPAN, padded, spans
 from p2pnode.updates.payload import Reader
 
-Shapes: TypeAlias = Sequence[Sequence[int]]
+type Shapes = Sequence[Sequence[int]]
 
 ROWS, COLUMNS = 32, 128
 """The most that a folded matrix has. A side that is no longer stays as it is."""
@@ -30,7 +30,7 @@ ROWS, COLUMNS = 32, 128
 class Stack(NamedTuple):
     """The folded matrices of one shape lie side by side, so that one call of numpy handles them all."""
 
-    numbers: "slice[int, int]"
+    numbers: slice[int, int]
     shape: tuple[int, int, int]
 
     def of(self, folded: Vector) -> Vector:

@@ -8,7 +8,6 @@ too, and the conditions of that trace are followed in turn, until the traces cov
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import TypeAlias
 
 import torch
 from torch import nn
@@ -19,7 +18,7 @@ from p2pnode.export.tracing.sizes import BATCH, Axis, Inputs
 from p2pnode.export.tracing.trace import Trace, has_answer
 from p2pnode.training.datasets.batches import tensors_in
 
-Example: TypeAlias = tuple[Arrays, Arrays]
+type Example = tuple[Arrays, Arrays]
 """The inputs of a module, and its outputs."""
 
 _NUMBERS_MAX = 2**25

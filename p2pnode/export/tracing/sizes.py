@@ -3,12 +3,11 @@
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
 
-Inputs: TypeAlias = Mapping[str, Tensor]
+type Inputs = Mapping[str, Tensor]
 
 BATCH = "batch"
 

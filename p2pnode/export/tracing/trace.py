@@ -43,7 +43,7 @@ class _Condition:
     def holds(self, size: int) -> bool:
         try:
             return bool(self.expression.subs(self.symbol, size) if self.expression.free_symbols else self.expression)
-        except (ArithmeticError, TypeError):  # Such a condition proves nothing for this size.
+        except ArithmeticError, TypeError:  # Such a condition proves nothing for this size.
             return False
 
 

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -34,7 +34,6 @@ from p2pnode.training.parameters.transfers import Scaling
 if TYPE_CHECKING:
     from p2pnode.training.gradient_weighting.weighting import Reading, SizeReader
 
-Answer = TypeVar("Answer")
 
 IDLE_S = 60.0
 """The node warns if it has waited this many seconds for the loop without counting an optimizer step."""
@@ -185,7 +184,7 @@ class LoopLearner:
             self.taken = 0
         return trains and not (self.stepped and self._due)
 
-    def _answer(self, work: Callable[[], Answer], answer: Future[Answer]) -> None:
+    def _answer[Answer](self, work: Callable[[], Answer], answer: Future[Answer]) -> None:
         """Runs the node's pending request, and passes its result or its exception to the waiting node."""
         try:
             result = work()
@@ -246,7 +245,7 @@ class LoopLearner:
     def vector(self) -> Tensor:
         return self.ask(self._model.read)
 
-    def weigh_by(self, weighting: "SizeReader") -> None:
+    def weigh_by(self, weighting: SizeReader) -> None:
         self._weighting = weighting
 
     def overlap(self, overlap: Overlap | None) -> None:
@@ -324,7 +323,7 @@ class LoopLearner:
         parts = [each.float().flatten() for each in own]
         return torch.cat(parts) if parts else torch.empty(0, device="cpu")
 
-    def ask(self, work: Callable[[], Answer], enough: Callable[[int], bool] | None = None) -> Answer:
+    def ask[Answer](self, work: Callable[[], Answer], enough: Callable[[int], bool] | None = None) -> Answer:
         """Has the loop's thread run `work` between two optimizer steps, waits for it, and returns its result.
 
         If the loop has left, the work runs in the calling thread instead.

@@ -77,7 +77,7 @@ The share is below 1 because any busy machine loses a few steps.
 _LARGE = 2**20
 """If a model has at least this many parameters, a garbage collection frees the vectors of a node that has ended."""
 
-_running: "weakref.WeakSet[NodeThread]" = weakref.WeakSet()
+_running: weakref.WeakSet[NodeThread] = weakref.WeakSet()
 """This set holds the started nodes of this process, so that they can be stopped when Python exits."""
 
 
@@ -253,7 +253,7 @@ class NodeThread(Backend):
     def take_rates(self, rates: Sequence[tuple[float, float]]) -> None:
         self._rates.end_round(self._learner.round, rates)
 
-    def take_reading(self, reading: "Reading") -> None:
+    def take_reading(self, reading: Reading) -> None:
         self._learner.reading = reading
 
     @property

@@ -36,7 +36,7 @@ class StepsPerRound:
     usual: int | None = None
 
     @classmethod
-    def of(cls, genesis: Genesis, config: NodeConfig, steps: int | None, restored: int = 0) -> "StepsPerRound | None":
+    def of(cls, genesis: Genesis, config: NodeConfig, steps: int | None, restored: int = 0) -> StepsPerRound | None:
         """Returns the division of a script's `steps` among the network's rounds, or None if every round has a fixed
         number.
 

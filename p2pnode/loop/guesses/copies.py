@@ -8,7 +8,6 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import compress
-from typing import TypeAlias
 
 import blake3
 import torch
@@ -30,9 +29,9 @@ from p2pnode.training.parameters.start_weights import Start
 from p2pnode.training.parameters.tensors import is_dense, raw
 from p2pnode.training.parameters.transfers import chunks
 
-Copies: TypeAlias = Sequence[nn.Module | Iterable[Tensor]] | None
+type Copies = Sequence[nn.Module | Iterable[Tensor]] | None
 
-_Form: TypeAlias = tuple[Tensor, torch.dtype]
+type _Form = tuple[Tensor, torch.dtype]
 """A form is a tensor together with the dtype in which its values are compared."""
 
 _PLAIN = (Tensor, nn.Parameter)

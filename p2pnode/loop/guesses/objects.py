@@ -11,15 +11,13 @@ import sys
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import chain, compress, starmap, tee
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
 
-T = TypeVar("T")
 
-
-def instances(kind: type[T]) -> list[T]:
+def instances[T](kind: type[T]) -> list[T]:
     """Returns all live objects of this process that are instances of a class or of its subclasses.
 
     The class must be written in Python. To find tensors, use `tensors`.
@@ -41,7 +39,7 @@ def tensors() -> list[Tensor]:
     return list({id(each): each for each in _only(Tensor, chain(held, _variables()))}.values())
 
 
-def _only(kind: type[T], objects: Iterable[Any]) -> Iterator[T]:
+def _only[T](kind: type[T], objects: Iterable[Any]) -> Iterator[T]:
     """Returns a lazy iterator over those objects that are instances of `kind`.
 
     It runs no Python code while it filters, so no other thread can run in between.

@@ -14,7 +14,6 @@ import linecache
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from types import FunctionType, MethodType, ModuleType
-from typing import TypeAlias
 
 from torch import nn
 
@@ -26,7 +25,7 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.training.parameters.weights import plain_names
 
-Unfreeze: TypeAlias = bool | str | Sequence[str] | None
+type Unfreeze = bool | str | Sequence[str] | None
 
 GUESSED_MAX = 2**25
 """A new network exchanges frozen parameters on a guess only if they have at most this many numbers in all.

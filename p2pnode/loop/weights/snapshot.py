@@ -38,7 +38,7 @@ class Snapshot:
         self._stored = np.empty(0, np.uint8)
 
     @classmethod
-    def taken(cls, tensors: Sequence[Tensor], folder: Path | None, source: "Snapshot | None" = None) -> "Snapshot":
+    def taken(cls, tensors: Sequence[Tensor], folder: Path | None, source: Snapshot | None = None) -> Snapshot:
         """Returns a snapshot with a copy of the tensors' present values, or of their values in `source` if that is
         given.
 

@@ -38,7 +38,7 @@ class RunState(StrEnum):
         return self in (RunState.FINISHED, RunState.FAILED)
 
     @classmethod
-    def of(cls, *, finished: bool, failed: bool = False, has_stepped: bool = True) -> "RunState":
+    def of(cls, *, finished: bool, failed: bool = False, has_stepped: bool = True) -> RunState:
         """Returns the state of a run that no other one follows."""
         if finished:
             return cls.FAILED if failed else cls.FINISHED

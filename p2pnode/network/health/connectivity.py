@@ -26,7 +26,7 @@ class Connectivity(BaseModel, frozen=True, strict=True):
     apart: tuple[tuple[PeerId, PeerId], ...]
 
     @classmethod
-    def of(cls, unlinked: Mapping[PeerId, Collection[PeerId]]) -> "Connectivity":
+    def of(cls, unlinked: Mapping[PeerId, Collection[PeerId]]) -> Connectivity:
         """Build a node's report of links from the last heartbeat of each peer to which the node has a link.
 
         `unlinked` maps each such peer to the members to which that peer says it has no link.
@@ -36,7 +36,7 @@ class Connectivity(BaseModel, frozen=True, strict=True):
         return cls(linked=tuple(sorted(unlinked)), apart=tuple(islice(apart, _PAIRS_MAX)))
 
     @classmethod
-    def parse(cls, data: bytes, n: int) -> "Connectivity | None":
+    def parse(cls, data: bytes, n: int) -> Connectivity | None:
         """Decode a member's report of links from JSON. Return None if it is no valid report for n members."""
         try:
             view = cls.model_validate_json(data)

@@ -11,7 +11,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from http import HTTPStatus
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
@@ -34,7 +34,7 @@ from p2pnode.network.relay.greeting import (
 )
 from p2pnode.network.relay.outbound import OPENED, hand_over, open_socket, proxy_for, trusted_roots
 
-_WebSocket: TypeAlias = "aiohttp.ClientWebSocketResponse[Any]"
+type _WebSocket = aiohttp.ClientWebSocketResponse[Any]
 
 _ANSWERS_MAX = 64
 """Calls from one relay that a listener answers at a time."""

@@ -10,7 +10,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey
@@ -21,8 +21,6 @@ from p2pnode.network.addresses import try_addresses
 from p2pnode.network.relay import client
 from p2pnode.network.relay.failures import Blocked, Failure, Unreachable, Way, failure_of
 from p2pnode.network.relay.outbound import hand_over, open_direct, open_socket, proxy_for
-
-Speaker = TypeVar("Speaker", bound=asyncio.BaseProtocol)
 
 HEAD_START_S = 1.0
 
@@ -64,7 +62,7 @@ class Route:
 
 
 @dataclass(frozen=True, slots=True)
-class Connection(Generic[Speaker]):
+class Connection[Speaker: asyncio.BaseProtocol]:
     """An open connection, and the way that it took."""
 
     transport: asyncio.Transport
@@ -72,7 +70,7 @@ class Connection(Generic[Speaker]):
     way: Way
 
 
-async def connect(
+async def connect[Speaker: asyncio.BaseProtocol](
     route: Route,
     protocol: Callable[[], Speaker],
     tls: ssl.SSLContext | None = None,

@@ -6,11 +6,10 @@ is read from its end, and only as far as trusted proxies wrote it.
 
 from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
-from typing import TypeAlias
 
 HEADER = "X-Forwarded-For"
 
-Network: TypeAlias = IPv4Network | IPv6Network
+type Network = IPv4Network | IPv6Network
 
 
 def caller_behind(host: str, headers: Iterable[str], proxies: Sequence[Network]) -> str:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from ipaddress import ip_address, ip_network
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 from urllib.parse import unquote_to_bytes, urlsplit
 from urllib.request import proxy_bypass_environment  # type: ignore[attr-defined]  # The stubs lack it.
 from weakref import WeakSet
@@ -26,7 +26,6 @@ from p2pnode.network.relay.failures import Blocked, Cause, Way, failure_of
 ALPN = "http/1.1"
 """Offered to a `wss://` relay. Links offer none, so one port can tell them apart."""
 
-_Speaker = TypeVar("_Speaker", bound=asyncio.BaseProtocol)
 
 OPENED: WeakSet[socket.socket] = WeakSet()
 """The sockets that this package has opened. A forked child must drop them, or closed links would stay open."""
@@ -118,9 +117,9 @@ class _Opening(asyncio.Protocol):
         self._speaker.connection_made(transport)
 
 
-async def hand_over(
-    connection: socket.socket, protocol: Callable[[], _Speaker], options: Mapping[str, Any]
-) -> tuple[asyncio.Transport, _Speaker]:
+async def hand_over[Speaker: asyncio.BaseProtocol](
+    connection: socket.socket, protocol: Callable[[], Speaker], options: Mapping[str, Any]
+) -> tuple[asyncio.Transport, Speaker]:
     """As the loop's `create_connection`, which takes the socket over, also if it fails or is cancelled."""
     loop, is_open = asyncio.get_running_loop(), False
     opening = _Opening(speaker := protocol())

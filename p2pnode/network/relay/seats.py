@@ -5,12 +5,9 @@ most gives way. So a flood displaces only itself.
 """
 
 from collections.abc import Hashable
-from typing import Generic, TypeVar
-
-Guest = TypeVar("Guest", bound=Hashable)
 
 
-class Seats(Generic[Guest]):
+class Seats[Guest: Hashable]:
     """At most `capacity` guests, by source."""
 
     def __init__(self, capacity: int) -> None:

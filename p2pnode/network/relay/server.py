@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from aiohttp import WSMsgType, web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
@@ -65,7 +65,7 @@ _TOKEN_BYTES = 18
 _UNLOGGED = logging.Logger(__name__, logging.CRITICAL)
 """aiohttp would log each malformed request of a stranger."""
 
-_WebSocket: TypeAlias = "web.WebSocketResponse[Any]"
+type _WebSocket = web.WebSocketResponse[Any]
 
 
 def new_token() -> str:
@@ -135,7 +135,7 @@ class _Call:
 
     caller: _End
     key: bytes
-    answer: "asyncio.Future[_End | None]"
+    answer: asyncio.Future[_End | None]
     joined: asyncio.Event = field(default_factory=asyncio.Event)
 
 

@@ -101,7 +101,7 @@ class BaseFiles(BaseModel, frozen=True):
         replace_file(path, lambda fd: write_all(fd, self.model_dump_json().encode()))
 
     @classmethod
-    def load(cls, path: Path) -> "BaseFiles":
+    def load(cls, path: Path) -> BaseFiles:
         """Reads the record of a model's pretrained files from the JSON file that `save` wrote.
 
         Raises:

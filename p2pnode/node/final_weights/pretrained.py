@@ -63,7 +63,7 @@ class Description(BaseModel, frozen=True):
         _write_json(path, self.model_dump())
 
     @classmethod
-    def load(cls, path: Path) -> "Description":
+    def load(cls, path: Path) -> Description:
         """Reads the description of a Hugging Face model from the JSON file that `save` wrote.
 
         Raises:

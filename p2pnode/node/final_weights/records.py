@@ -2,7 +2,6 @@
 
 import json
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import BaseModel
 
@@ -10,10 +9,8 @@ from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 
-Record = TypeVar("Record", bound=BaseModel)
 
-
-def load_record(kind: type[Record], form: Format, path: Path, remedy: str) -> Record:
+def load_record[Record: BaseModel](kind: type[Record], form: Format, path: Path, remedy: str) -> Record:
     """Reads a JSON file that states its format's version, and returns its content as a validated instance of `kind`.
 
     Args:

@@ -134,7 +134,7 @@ def latest_genesis(home: Home, genesis: Genesis) -> Genesis:
         DECISION.refuse_newer_mark(data, _path(home, genesis.network))
         try:
             genesis = enter(home, genesis, decision_of(data))
-        except (WireError, ConfigError):  # a damaged file; the peers have the decision, too
+        except WireError, ConfigError:  # a damaged file; the peers have the decision, too
             break
     return genesis
 

@@ -94,7 +94,7 @@ async def _next_decision(genesis: Genesis, tls: ssl.SSLContext, key: NodeKey, as
         try:
             decision = decision_of(data)
             successor(genesis, decision)
-        except (WireError, ConfigError):
+        except WireError, ConfigError:
             continue  # of a Byzantine member
         return decision
     return None

@@ -5,7 +5,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from threading import Event
-from typing import Protocol, TypeAlias, runtime_checkable
+from typing import Protocol, runtime_checkable
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -51,7 +51,7 @@ PEER_UPDATE, OWN_UPDATE, VOTES, PIECE, SUMMED = 1, 2, 3, 4, 5
 
 _WAITING_BYTES_MAX = 2**20
 
-Outcome: TypeAlias = StateReady | Record | VectorSend
+type Outcome = StateReady | Record | VectorSend
 
 
 class Records(Protocol):

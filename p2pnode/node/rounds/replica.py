@@ -1,7 +1,7 @@
 """What the round protocol needs of a worker. The protocol knows digests and lengths, and the worker their meaning."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import Plan
 
-Payload: TypeAlias = NDArray[np.uint8]
+type Payload = NDArray[np.uint8]
 """(bytes,): an update or a state."""
 
 

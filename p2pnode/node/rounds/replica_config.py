@@ -93,10 +93,10 @@ class Features:
     opening: ExtraRound | None = None
     closing: ExtraRound | None = None
     scores: Scoreboard | None = None
-    masked: "MaskedUpdates | None" = None
-    weighting: "Weighting | None" = None
-    newton: "NewtonRun | None" = None
-    tensor_sizes: "TensorSizes | None" = None
+    masked: MaskedUpdates | None = None
+    weighting: Weighting | None = None
+    newton: NewtonRun | None = None
+    tensor_sizes: TensorSizes | None = None
 
 
 @dataclass(frozen=True, slots=True)

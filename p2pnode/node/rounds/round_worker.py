@@ -54,7 +54,7 @@ _HURRIED_ROUNDS = 5
 """Rounds in a row with fewer local steps after which the node warns. Single ones happen on any busy machine."""
 
 
-def _weighting(genesis: Genesis, learner: Learner, me: PeerId) -> "Weighting | None":
+def _weighting(genesis: Genesis, learner: Learner, me: PeerId) -> Weighting | None:
     """The member's part in weighing updates by gradient sizes, if the network does that."""
     if not genesis.recipe.gradient_weighting or genesis.training.newton:
         return None
@@ -63,7 +63,7 @@ def _weighting(genesis: Genesis, learner: Learner, me: PeerId) -> "Weighting | N
     return Weighting(learner.exchanged, me, genesis.f, genesis.training.steps)
 
 
-def _tensor_sizes(genesis: Genesis, learner: Learner) -> "TensorSizes | None":
+def _tensor_sizes(genesis: Genesis, learner: Learner) -> TensorSizes | None:
     """The member's part in choosing the norm of the masks' bound, if the network does that."""
     if not genesis.recipe.tensor_sizes or genesis.training.newton:
         return None
@@ -72,7 +72,7 @@ def _tensor_sizes(genesis: Genesis, learner: Learner) -> "TensorSizes | None":
     return TensorSizes(learner.exchanged)
 
 
-def _newton(member: AdmittedMember, learner: Learner) -> "NewtonRun | None":
+def _newton(member: AdmittedMember, learner: Learner) -> NewtonRun | None:
     """The member's part in Newton's method, if the network fits its model by that."""
     if not member.genesis.training.newton:
         return None
@@ -111,7 +111,7 @@ class RoundWorker(Worker):
         context: WorkerContext,
         prepared: Prepared,
         checkpoint: Checkpoint | None,
-        masked: "MaskedUpdates | None" = None,
+        masked: MaskedUpdates | None = None,
     ) -> None:
         super().__init__(context, learner := prepared.learner)
         member = context.member

@@ -8,7 +8,6 @@ job, and the caller chooses when and in which thread to run it.
 import time
 from collections import Counter
 from collections.abc import Callable
-from typing import TypeAlias
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
@@ -27,7 +26,7 @@ from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import PeerId, Verify
 from p2pnode.system.files import make_folder, replace_file, write_all
 
-Job: TypeAlias = Callable[[], None]
+type Job = Callable[[], None]
 
 
 class FaultLog:

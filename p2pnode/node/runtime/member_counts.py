@@ -49,7 +49,7 @@ class MemberCounts(BaseModel, frozen=True, allow_inf_nan=False):
 
     def after(
         self, slot: Slot, members: Sequence[str], aggregated: Iterable[str], included: Mapping[str, float | None]
-    ) -> "MemberCounts":
+    ) -> MemberCounts:
         """Returns the counts with one more aggregation.
 
         Args:

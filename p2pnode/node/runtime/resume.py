@@ -6,7 +6,6 @@ The modules `p2pnode.node.steps.resume` and `p2pnode.node.rounds.masked.resume` 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeAlias, TypeVar
 
 from p2pnode.config.identity.keys import VerificationCache
 from p2pnode.node.assembly import Assembly
@@ -20,10 +19,8 @@ from p2pnode.node.runtime.startup.stores import Stores
 from p2pnode.node.runtime.worker import Worker, WorkerContext
 from p2pnode.protocols.header import Digest, Slot
 
-DriverFactory: TypeAlias = Callable[[Assembly, VerificationCache, DriverContext], Driver]
+type DriverFactory = Callable[[Assembly, VerificationCache, DriverContext], Driver]
 """A function that makes the driver of one engine, once the node's engines and its event loop exist."""
-
-_Work = TypeVar("_Work", bound=RoundWork)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +47,7 @@ class Resumed:
         return [partial(factory, engines, keys) for factory in self.factories]
 
 
-def driving(driver: Callable[[_Work, RoundEngine, DriverContext], Driver], work: _Work) -> DriverFactory:
+def driving[Work: RoundWork](driver: Callable[[Work, RoundEngine, DriverContext], Driver], work: Work) -> DriverFactory:
     """Returns the factory of a driver of this class, which performs the jobs of the node's rounds by `work`."""
 
     def make(engines: Assembly, _keys: VerificationCache, context: DriverContext) -> Driver:

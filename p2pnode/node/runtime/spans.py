@@ -1,9 +1,8 @@
 """Sets of rounds as ranges, so that a node can say which rounds it saw or missed. Step 0 is round 1."""
 
 from collections.abc import Sequence
-from typing import TypeAlias
 
-Spans: TypeAlias = tuple[tuple[int, int], ...]
+Spans = tuple[tuple[int, int], ...]
 """The first and the last round of each range, in ascending order."""
 
 SPANS_MAX = 64

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import blake3
 from pydantic import BaseModel, Field, NonNegativeFloat, NonNegativeInt
@@ -40,8 +40,6 @@ from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes, read_json
 _HISTORY_EVERY_S = 30.0
 """Shortest interval between two histories that are saved with a checkpoint. One may have a megabyte."""
 
-Loaded = TypeVar("Loaded")
-
 
 class Totals(BaseModel, frozen=True, allow_inf_nan=False):
     """The fields of a `Result` that add up over processes."""
@@ -57,7 +55,7 @@ class Totals(BaseModel, frozen=True, allow_inf_nan=False):
     computing_share: float | None = None
     """Of the last process that has one."""
 
-    def then(self, later: "Totals") -> "Totals":
+    def then(self, later: Totals) -> Totals:
         phases = {**later.phases, **self.phases}
         return Totals(
             first_step_at=self.first_step_at or later.first_step_at,
@@ -221,12 +219,12 @@ class RunCounts:
         }
         return _Saved.model_construct(None, **vars(self._counts), **own)
 
-    def _load(self, path: Path, read: Callable[[Path], Loaded]) -> Loaded | None:
+    def _load[Loaded](self, path: Path, read: Callable[[Path], Loaded]) -> Loaded | None:
         try:
             return read(path) if path.exists() else None
         except NewerFormat:
             raise
-        except (ConfigError, ValueError):
+        except ConfigError, ValueError:
             self._log.warning(
                 "file unusable",
                 file=str(path),

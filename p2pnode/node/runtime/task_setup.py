@@ -250,7 +250,7 @@ def build_trainer(
     me: int,
     given: Task | None = None,
     prepare: Callable[[Task], Task] | None = None,
-    private: "Callable[[int, int], PrivateSums | None] | None" = None,
+    private: Callable[[int, int], PrivateSums | None] | None = None,
 ) -> Trainer:
     """Create the trainer of a node.
 

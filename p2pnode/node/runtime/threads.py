@@ -4,14 +4,12 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pnode.errors import Interrupted
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.monitoring.activity import Activity
 from p2pnode.monitoring.phase_timer import PhaseTimer
-
-Outcome = TypeVar("Outcome")
 
 
 class Threads:
@@ -37,7 +35,7 @@ class Threads:
         self._tasks.add(task)
         task.add_done_callback(self._ended)
 
-    def compute(self, job: Callable[[], Outcome]) -> asyncio.Future[Outcome]:
+    def compute[Outcome](self, job: Callable[[], Outcome]) -> asyncio.Future[Outcome]:
         """The outcome of a job in the worker's thread, which may run the user's code."""
 
         def watched() -> Outcome:
@@ -46,7 +44,9 @@ class Threads:
 
         return asyncio.get_running_loop().run_in_executor(self._worker, watched)
 
-    def in_worker(self, job: Callable[[], Outcome], then: Callable[[Outcome], object] = lambda _: None) -> None:
+    def in_worker[Outcome](
+        self, job: Callable[[], Outcome], then: Callable[[Outcome], object] = lambda _: None
+    ) -> None:
         """Compute a job; `then` takes its outcome on the loop. Whatever the user's code raises ends the run."""
         future = self.compute(job)
         # A stop may cancel the task before it awaits the future. asyncio would then log the job's `Interrupted`.
@@ -67,7 +67,7 @@ class Threads:
         with self._phases.during("journal"):
             await self.in_journal(job)
 
-    def read(self, job: Callable[[], Outcome]) -> asyncio.Future[Outcome]:
+    def read[Outcome](self, job: Callable[[], Outcome]) -> asyncio.Future[Outcome]:
         """Read from disk what a peer asked for, or decode what it has sent. This thread waits for no training."""
         return asyncio.get_running_loop().run_in_executor(self._reader, job)
 
@@ -83,7 +83,7 @@ class Threads:
         self._journal.shutdown(cancel_futures=True)
         self._reader.shutdown(cancel_futures=True)
 
-    def _ended(self, task: "asyncio.Task[None]") -> None:
+    def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
             self.failure = self.failure or task.exception()

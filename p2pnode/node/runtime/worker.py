@@ -5,7 +5,6 @@ import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -77,7 +76,7 @@ class Step:
     metrics: Mapping[str, float] = field(default_factory=dict, hash=False)
 
 
-OnStep: TypeAlias = Callable[[Step], object]
+type OnStep = Callable[[Step], object]
 """Called after every step, in the worker's thread. An exception that it raises ends the run."""
 
 _INITIAL_MODELS: WeakKeyDictionary[Learner, InitialModel] = WeakKeyDictionary()

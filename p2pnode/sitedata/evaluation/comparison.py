@@ -7,7 +7,7 @@ covers the choice of test samples, but not the randomness of training.
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Literal, Self, TypeAlias
+from typing import Literal, Self
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -17,7 +17,7 @@ from p2pnode.sitedata.evaluation import measures
 from p2pnode.sitedata.evaluation.measures import Calibration, Estimate
 from p2pnode.sitedata.wording import listed
 
-Measure: TypeAlias = Literal["accuracy", "mean absolute error", "loss", "deviance", "C-index"]
+type Measure = Literal["accuracy", "mean absolute error", "loss", "deviance", "C-index"]
 
 REFERENCE = "a patient with the fill value of each number, and the first category of each other column"
 """This text describes the reference patient, who has the hazard ratio 1 in the predictions of a Cox model."""
@@ -54,7 +54,7 @@ class Scores:
     @classmethod
     def of_outputs(
         cls, outputs: NDArray[np.float64], truth: NDArray[np.float64], patients: NDArray[np.float64] | None
-    ) -> "Scores":
+    ) -> Scores:
         """Scores a table model's predictions against the truth.
 
         Outputs of shape (samples, 1) are numbers, and are scored by their absolute error. Outputs of shape (samples,
@@ -103,7 +103,7 @@ class Scores:
         return measures.calibration(self.outputs, self.truth, classes, self.patients)
 
     @classmethod
-    def together(cls, sites: Sequence[Self]) -> "Scores":
+    def together(cls, sites: Sequence[Self]) -> Scores:
         """Pools the scores of a table model at several sites, and returns its scores on the test rows of all these
         sites.
         """
@@ -111,7 +111,7 @@ class Scores:
         return cls.of_outputs(outputs, truth, cls.patients_of(sites))
 
     @staticmethod
-    def patients_of(sites: Sequence["Scores"]) -> NDArray[np.float64] | None:
+    def patients_of(sites: Sequence[Scores]) -> NDArray[np.float64] | None:
         """Returns the patient number of each test row of all these sites, or None if no site groups its rows by
         patient.
 
@@ -193,7 +193,7 @@ class Models:
     better: Literal["linear", "mlp"] | None
 
     @classmethod
-    def of(cls, linear: Scores, mlp: Scores) -> "Models":
+    def of(cls, linear: Scores, mlp: Scores) -> Models:
         """Compares the scores that a linear model and an MLP have on the same test rows."""
         found = compare_scores(linear, mlp)
         ones, others = (scores.estimates or {scores.measure: Estimate.mean(scores.values)} for scores in (linear, mlp))

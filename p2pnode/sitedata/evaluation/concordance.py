@@ -34,7 +34,7 @@ class Pairs:
     concordant: Numbers
 
     @classmethod
-    def of(cls, risks: Numbers, times: Numbers, events: NDArray[np.bool_]) -> "Pairs":
+    def of(cls, risks: Numbers, times: Numbers, events: NDArray[np.bool_]) -> Pairs:
         """Counts the comparable and the concordant pairs of each row, from its predicted risk, its time, and whether it
         ends in an event.
         """
@@ -47,7 +47,7 @@ class Pairs:
         return cls(comparable, concordant)
 
     @classmethod
-    def of_strata(cls, strata: Sequence["Pairs"]) -> "Pairs":
+    def of_strata(cls, strata: Sequence[Pairs]) -> Pairs:
         """Concatenates the counts of pairs from several sites. Rows of different sites never form a pair."""
         return cls(
             np.concatenate([one.comparable for one in strata]), np.concatenate([one.concordant for one in strata])

@@ -37,11 +37,11 @@ class Estimate:
     influence: Numbers | None
 
     @classmethod
-    def mean(cls, values: Numbers) -> "Estimate":
+    def mean(cls, values: Numbers) -> Estimate:
         """Returns the estimate of the mean of these values, of which there is one for each test row."""
         return cls(float(values.mean()), values - values.mean())
 
-    def __sub__(self, other: "Estimate") -> "Estimate":
+    def __sub__(self, other: Estimate) -> Estimate:
         """Returns the paired difference of two estimates that were computed on the same test rows."""
         if self.influence is None or other.influence is None:
             return Estimate(self.value - other.value, None)

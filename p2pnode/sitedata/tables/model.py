@@ -67,7 +67,7 @@ class OutputTransform:
     shift: float = 0.0
 
     @classmethod
-    def of(cls, schema: DataSchema, scaler: Scaler) -> "OutputTransform":
+    def of(cls, schema: DataSchema, scaler: Scaler) -> OutputTransform:
         if schema.loss is not None:
             return cls("Exp", shift=log_common_rate(schema, scaler) if schema.loss == "poisson" else 0.0)
         return cls("Softmax") if target_of(schema).classes else cls("Identity", scaler.scale[-1], scaler.centre[-1])
@@ -93,7 +93,7 @@ class TableModel:
     outcome: ModelOutcome | None = None
 
     @classmethod
-    def load(cls, path: Path) -> "TableModel":
+    def load(cls, path: Path) -> TableModel:
         """Read an exported file.
 
         Raises:

@@ -36,7 +36,7 @@ class SurvivalScores(Scores):
     pairs: Pairs
 
     @classmethod
-    def of(cls, pairs: Pairs, patients: Numbers | None) -> "SurvivalScores":
+    def of(cls, pairs: Pairs, patients: Numbers | None) -> SurvivalScores:
         c_index = pairs.c_index()
         assert c_index.influence is not None
         return cls("C-index", c_index.value + c_index.influence, patients=patients, pairs=pairs)
@@ -46,7 +46,7 @@ class SurvivalScores(Scores):
         return Estimate.mean(1 - self.values)
 
     @classmethod
-    def together(cls, sites: Sequence["SurvivalScores"]) -> "SurvivalScores":
+    def together(cls, sites: Sequence[SurvivalScores]) -> SurvivalScores:
         return cls.of(Pairs.of_strata([site.pairs for site in sites]), cls.patients_of(sites))
 
 
@@ -57,7 +57,7 @@ class CountScores(Scores):
     exposure: Numbers
 
     @classmethod
-    def of(cls, expected: Numbers, counts: Numbers, exposure: Numbers, patients: Numbers | None) -> "CountScores":
+    def of(cls, expected: Numbers, counts: Numbers, exposure: Numbers, patients: Numbers | None) -> CountScores:
         deviances = _deviances(expected[:, 0], counts)
         return cls("deviance", deviances, None, expected, counts, patients, exposure=exposure)
 
@@ -77,7 +77,7 @@ class CountScores(Scores):
         return measures.calibration(self.outputs, self.truth, classes, self.patients, of_counts=True)
 
     @classmethod
-    def together(cls, sites: Sequence["CountScores"]) -> "CountScores":
+    def together(cls, sites: Sequence[CountScores]) -> CountScores:
         expected, counts, exposure = (
             np.concatenate([getattr(site, name) for site in sites]) for name in ("outputs", "truth", "exposure")
         )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any, TextIO, TypeAlias
+from typing import Any, TextIO
 
 import numpy as np
 import pyarrow as pa
@@ -35,7 +35,7 @@ _GUESSES = {
 _FORMULA = re.compile(r"(^|(?<=[,;]))(?=[ \"]*[-=+@＝＋－＠])")
 """Also after a comma or semicolon: a spreadsheet may split the line at either."""
 
-Addition: TypeAlias = tuple[dict[str, pa.Array], str]
+type Addition = tuple[dict[str, pa.Array], str]
 """An addition is some further columns for the predictions, by name, and a note that explains them."""
 
 

@@ -205,7 +205,7 @@ class TableTask(SiteTask):
         return OutputTransform.of(self.schema, self.scaler).apply(outputs)
 
     def trained(
-        self, sites: Sequence["TableTask"], config: NodeConfig, stopped: Callable[[], bool], *, other: bool = False
+        self, sites: Sequence[TableTask], config: NodeConfig, stopped: Callable[[], bool], *, other: bool = False
     ) -> nn.Module:
         """A model of these sites' rows in one place, without the network.
 

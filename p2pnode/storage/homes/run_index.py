@@ -68,7 +68,7 @@ class Index(Settings):
         """Return the number that the next new run of the home gets."""
         return 1 + max((entry.number for entry in self.runs), default=0)
 
-    def having(self, entry: Entry, *, present: int | None) -> "Index":
+    def having(self, entry: Entry, *, present: int | None) -> Index:
         """Return a new index in which `entry` is added, or replaces the entry of the same number.
 
         The run with the number `present` is the present one of the new index, which lists no stray files.

@@ -55,7 +55,7 @@ def median_sizes(form: SizeFormat, statements: Iterable[Codes]) -> Tensor | None
     return torch.from_numpy(weights)
 
 
-def sizes_in_norm(norm: "TensorNorm") -> Tensor | None:
+def sizes_in_norm(norm: TensorNorm) -> Tensor | None:
     """Returns the gradient size of each weight as the masks' bound takes it, or None if that is Euclidean."""
     if (norm.codes == CODE_OF_ONE).all():
         return None

@@ -307,7 +307,7 @@ class Attack:
 
     name: str
     parameter: float | str | None = None
-    among: tuple["Attack", ...] = ()
+    among: tuple[Attack, ...] = ()
     aim: Aim | None = None
 
     @property

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from math import isfinite, sqrt
 from statistics import NormalDist
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -100,16 +100,16 @@ class AttackContext:
         """Returns the `basis`. If it is unknown, the vectors count as one tensor."""
         return self.basis or Basis((self.honest.shape[1],))
 
-    def rotated(self) -> "AttackContext":
+    def rotated(self) -> AttackContext:
         """Returns this context with all vectors in the `basis`, where the rotated trimmed mean is the plain one."""
         context = self._with_vectors(partial(through_numpy, self.layers.rotate))
         return replace(context, rule=self.rule.replace(JUDGED_ROTATED, ROTATED).replace(ROTATED, "trimmed-mean"))
 
-    def part(self, place: slice) -> "AttackContext":
+    def part(self, place: slice) -> AttackContext:
         """Returns this context with only a slice of all vectors."""
         return replace(self._with_vectors(lambda vectors: vectors[..., place]), basis=self.layers.part(place))
 
-    def _with_vectors(self, change: Callable[[Tensor], Tensor]) -> "AttackContext":
+    def _with_vectors(self, change: Callable[[Tensor], Tensor]) -> AttackContext:
         own, centre = (None if one is None else change(one) for one in (self.own, self.centre))
         return replace(self, honest=change(self.honest), own=own, centre=centre)
 
@@ -120,7 +120,7 @@ def through_numpy(change: Callable[[NDArray[Any]], NDArray[Any]], vectors: Tenso
         return torch.from_numpy(change(vectors.cpu().double().numpy())).to(vectors)
 
 
-VectorAttack: TypeAlias = Callable[[AttackContext], Tensor]
+type VectorAttack = Callable[[AttackContext], Tensor]
 """Computes a false vector. It may remember earlier contexts; each node has its own."""
 
 

@@ -62,7 +62,7 @@ class TrialFinished:
 
 
 Event = TrialStarted | TrialProgress | TrialFinished
-Engine = Callable[[Sequence[Trial], Perform, int], Generator[Event, None, None]]
+Engine = Callable[[Sequence[Trial], Perform, int], Generator[Event]]
 """(trials, function that runs one, workers or 0 for one per core) → events."""
 
 
@@ -95,7 +95,7 @@ class _Worker:
     index: int
 
 
-def local(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Generator[Event, None, None]:
+def local(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Generator[Event]:
     """`Engine`: run the trials in processes of this machine, each with one thread."""
     waiting = deque(range(len(trials)))
     running: dict[Connection, _Worker] = {}
@@ -142,7 +142,7 @@ def _send(pipe: Connection, message: object) -> None:
 def _receive(pipe: Connection, worker: _Worker) -> Event:
     try:
         event: Event = pipe.recv()
-    except (EOFError, OSError):
+    except EOFError, OSError:
         worker.process.join()
         code = worker.process.exitcode or 0
         cause = signal.Signals(-code).name if code < 0 else f"exit code {code}"

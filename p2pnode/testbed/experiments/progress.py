@@ -39,7 +39,7 @@ class ProgressDisplay:
         self._all: TaskID | None = None
         self._running: dict[int, TaskID] = {}
 
-    def __enter__(self) -> "ProgressDisplay":
+    def __enter__(self) -> ProgressDisplay:
         self._bars.start()
         return self
 

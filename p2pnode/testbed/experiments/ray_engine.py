@@ -27,7 +27,7 @@ def gpus_named(devices: str) -> int:
     return sum(name.strip().partition(":")[0] in _RAY_GPUS for name in devices.split(","))
 
 
-def on_ray(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Generator[Event, None, None]:
+def on_ray(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Generator[Event]:
     """`Engine`: run each trial as a Ray task of one core, and of the GPUs that it names.
 
     `workers` limits the cores of a temporary cluster.
@@ -89,7 +89,7 @@ def _start(workers: int) -> Any:  # noqa: ANN401  an optional library
     return ray
 
 
-def _perform(index: int, trial: Trial, perform: Perform, reports: "Queue") -> TrialFinished:
+def _perform(index: int, trial: Trial, perform: Perform, reports: Queue) -> TrialFinished:
     reports.put(TrialStarted(index))
     return attempt(index, trial, perform, reports.put)
 

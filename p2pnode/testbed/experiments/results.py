@@ -67,7 +67,7 @@ class Record(Settings):
     error: str | None
 
     @classmethod
-    def of(cls, trial: Trial, outcome: Outcome | None, error: str | None) -> "Record":
+    def of(cls, trial: Trial, outcome: Outcome | None, error: str | None) -> Record:
         """The record of a trial. It is an error if the task's metric is no number, or without a metric its loss."""
         result = None
         if outcome is not None and not _has_score(outcome):
@@ -117,7 +117,7 @@ class Store:
             os.close(self._file)
             raise
 
-    def __enter__(self) -> "Store":
+    def __enter__(self) -> Store:
         return self
 
     def __exit__(

@@ -19,7 +19,7 @@ class Spread:
     std: float | None
 
     @classmethod
-    def of(cls, values: Sequence[float | None]) -> "Spread | None":
+    def of(cls, values: Sequence[float | None]) -> Spread | None:
         """The spread of the values. It is None without values, or if one is missing, since that may be the worst."""
         known = [value for value in values if value is not None]
         if not known or len(known) < len(values):

@@ -26,7 +26,7 @@ STALL_S = 120.0
 """Time without a step of any honest node after which the trial fails."""
 
 
-def on_testnets(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Generator[Event, None, None]:
+def on_testnets(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Generator[Event]:
     """`Engine`: run one testnet at a time."""
     return local(trials, on_testnet, 1)
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory, TemporaryFile
-from typing import TypeAlias, cast
+from typing import cast
 
 import numpy as np
 import psutil
@@ -75,10 +75,10 @@ while os.getppid() == int(sys.argv[1]):
     for _ in range(500000): pass
 """
 
-Part: TypeAlias = str | Aggregation
+type Part = str | Aggregation
 """A field of `Calibration`, or an aggregation."""
 
-Contexts: TypeAlias = tuple[ssl.SSLContext, ssl.SSLContext]
+type Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
 """Of the server and the client."""
 
 

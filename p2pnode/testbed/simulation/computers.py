@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from random import Random
-from typing import TypeAlias
 
 from torch import Tensor
 
@@ -49,7 +48,7 @@ This is as long as a message takes, so nearly all nodes request their gradients 
 batched computation then serves them all.
 """
 
-CommittedModel: TypeAlias = Callable[[PeerId, int, Vector], None]
+type CommittedModel = Callable[[PeerId, int, Vector], None]
 
 
 class NodeComputers:

@@ -196,7 +196,7 @@ class SharedTraining:
         make = trainer_class(self._recipe)
         return make(task, indices, self._seed, node, settings, self._recipe, self._device, private=private, twin=twin)
 
-    def learner(self, node: int, attacks: Collection[str] = (), twin: Trainer | None = None) -> "SimulatedTrainer":
+    def learner(self, node: int, attacks: Collection[str] = (), twin: Trainer | None = None) -> SimulatedTrainer:
         steps = self._settings.steps
         trainer = self.trainer(node, attacks, twin)
         learner = SimulatedTrainer(self, trainer, self._recipe, self._f, steps, self._aggregate)

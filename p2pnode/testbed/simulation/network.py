@@ -4,8 +4,6 @@ Each node is a real `NodeCore`. This module performs its actions in virtual time
 real links. One heap holds all pending events, ordered by virtual time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from heapq import heappop, heappush

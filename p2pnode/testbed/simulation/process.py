@@ -6,7 +6,7 @@ from functools import partial
 from hashlib import blake2b
 from math import inf
 from random import Random
-from typing import Any, TypeAlias
+from typing import Any
 
 from p2pnode.aggregation.basis import Basis
 from p2pnode.arrays.vectors import Vector, WireVector
@@ -48,7 +48,7 @@ RESERVED_STEPS = (0, 1, 3, 8)
 """Each node reserves one of these numbers of steps at a time, within the limit of a real node, or 1 if that is 0."""
 
 
-Learner: TypeAlias = RandomLearner | SimulatedTrainer
+type Learner = RandomLearner | SimulatedTrainer
 
 
 class Disk:
@@ -296,7 +296,7 @@ class OneBroadcast(StepProtocol):
 
 
 class _SingleAgreement(Agreements):
-    def __init__(self, progress: Progress, single: "_Single") -> None:
+    def __init__(self, progress: Progress, single: _Single) -> None:
         super().__init__(progress)
         self._single = single
 

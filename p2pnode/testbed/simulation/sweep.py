@@ -219,7 +219,7 @@ class Sweep:
         chosen = choose(recipe=self.recipe, rule=self.rule, privacy=self.train.privacy) | dict(self.options)
         return would_state_sizes(chosen, self.f, own_task=self.source is not None)
 
-    def checked(self) -> "Sweep":
+    def checked(self) -> Sweep:
         """Return self, if every choice is valid.
 
         Raises:
@@ -460,7 +460,7 @@ class SweepTotals:
     excused: int = 0
     smaller_batches: dict[str, int] = field(default_factory=dict)
 
-    def add(self, other: "SweepTotals") -> None:
+    def add(self, other: SweepTotals) -> None:
         for name in {one.name for one in fields(self)} - {"smaller_batches"}:
             total = getattr(self, name)
             total += getattr(other, name)

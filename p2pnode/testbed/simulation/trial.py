@@ -80,7 +80,7 @@ class Trial:
     server: bool | None = None
     candidate: bool | None = None
 
-    def as_candidate(self) -> "Trial":
+    def as_candidate(self) -> Trial:
         """Returns the trial as a search runs it."""
         return replace(self, evaluate_every=0, candidate=True)
 

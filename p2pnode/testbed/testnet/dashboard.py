@@ -93,7 +93,7 @@ class TestnetDashboard:
         try:
             async with self._session.get(node.url("history"), params={"since": since}) as answer:
                 history = as_history(await answer.json())
-        except (OSError, aiohttp.ClientError, TimeoutError, ValueError):
+        except OSError, aiohttp.ClientError, TimeoutError, ValueError:
             return None
         return history
 
@@ -119,6 +119,6 @@ def _stored_history(node: NodeView, since: int) -> HistoryJson | None:
         history = as_history(json.loads(node.home.history.read_text(encoding="utf-8")))
         steps = [step for step in history["steps"] if step["step"] >= since]
         measured = [evaluation for evaluation in history["measured"] if evaluation["step"] >= since]
-    except (OSError, ValueError, TypeError, KeyError):
+    except OSError, ValueError, TypeError, KeyError:
         return None
     return {**history, "steps": steps, "measured": measured}

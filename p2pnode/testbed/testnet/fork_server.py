@@ -131,7 +131,7 @@ def main() -> None:
     _stop(nodes)
 
 
-def _handle_command(order: "LoadOrder | StartOrder", nodes: dict[int, "StartOrder"], gate: tuple[int, int]) -> None:
+def _handle_command(order: LoadOrder | StartOrder, nodes: dict[int, StartOrder], gate: tuple[int, int]) -> None:
     """Loads a task, or forks a node, which begins once this process has closed the pipe `gate`."""
     if "load" in order:
         if _SHARES_MEMORY:
@@ -228,7 +228,7 @@ def count_samples(order: TaskToLoad) -> list[int]:
         return []
 
 
-def _count(task: "Task", split: Split) -> list[int]:
+def _count(task: Task, split: Split) -> list[int]:
     return [len(task.part(node, **split)) for node in range(split["nodes"])]
 
 
@@ -236,7 +236,7 @@ def _refusal(text: str, code: str, remedy: str) -> LoadReport:
     return {"refused": {"text": text, "code": code, "remedy": remedy}}
 
 
-def _build(order: TaskToLoad) -> "Task":
+def _build(order: TaskToLoad) -> Task:
     from p2pnode.training.tasks.user_task import load_task
 
     return load_task(order["source"] or order["task"], Path(order["data_dir"]) if order["data_dir"] else None)
@@ -266,7 +266,7 @@ def _in_a_fork(work: Callable[[], LoadReport]) -> LoadReport:
     return found
 
 
-def _become_node(order: "StartOrder", gate: tuple[int, int]) -> NoReturn:
+def _become_node(order: StartOrder, gate: tuple[int, int]) -> NoReturn:
     code = 1
     try:
         _become_child()
@@ -291,7 +291,7 @@ def _become_node(order: "StartOrder", gate: tuple[int, int]) -> NoReturn:
         os._exit(code)
 
 
-def _prepare_script(order: "StartOrder") -> None:
+def _prepare_script(order: StartOrder) -> None:
     os.environ.update(order["variables"])
     os.setpgid(0, 0)  # see `_signal`
     if order.get("namespace") is not None:
@@ -308,7 +308,7 @@ def _signal(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
-def _run_node(order: "StartOrder") -> int:
+def _run_node(order: StartOrder) -> int:
     from p2pnode.config.site.home import Home
     from p2pnode.node.runtime.process import run_node
     from p2pnode.testbed.attacks.byzantine_node import byzantine
@@ -341,7 +341,7 @@ def _become_child() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def _report_ended(nodes: dict[int, "StartOrder"]) -> None:
+def _report_ended(nodes: dict[int, StartOrder]) -> None:
     while nodes:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == 0:
@@ -350,7 +350,7 @@ def _report_ended(nodes: dict[int, "StartOrder"]) -> None:
         _report(NodeReport(name=nodes.pop(pid)["name"], exit=code if code <= _SIGNALLED else _SIGNALLED - code))
 
 
-def _stop(nodes: dict[int, "StartOrder"]) -> None:
+def _stop(nodes: dict[int, StartOrder]) -> None:
     """Stop every node, paused ones too."""
     deadline = time.monotonic() + STOP_S
     for pid, order in nodes.items():
@@ -367,7 +367,7 @@ def _stop(nodes: dict[int, "StartOrder"]) -> None:
     _await_ends(nodes, math.inf)
 
 
-def _await_ends(nodes: dict[int, "StartOrder"], limit_s: float) -> None:
+def _await_ends(nodes: dict[int, StartOrder], limit_s: float) -> None:
     deadline = time.monotonic() + limit_s
     while nodes and time.monotonic() < deadline:
         _report_ended(nodes)

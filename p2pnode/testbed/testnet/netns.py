@@ -227,7 +227,7 @@ def available() -> bool:
     try:
         with NetnsProvider(1):
             return True
-    except (ConfigError, TestnetFailed):  # not root, or root in a container without that privilege
+    except ConfigError, TestnetFailed:  # not root, or root in a container without that privilege
         return False
 
 

@@ -9,17 +9,17 @@ import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal, TypeAlias, get_args
+from typing import Annotated, Literal, get_args
 
 from pydantic import Field
 
 from p2pnode.config.settings import Settings, load
 from p2pnode.errors import ConfigError
 
-Kind: TypeAlias = Literal["kill", "restart", "pause", "power-cut", "full", "liar", "disconnect", "partition", "slow"]
+Kind = Literal["kill", "restart", "pause", "power-cut", "full", "liar", "disconnect", "partition", "slow"]
 
-Names: TypeAlias = Annotated[tuple[str, ...], Field(min_length=1, strict=False)]
-Seconds: TypeAlias = Annotated[float, Field(ge=0, le=86400)]
+Names = Annotated[tuple[str, ...], Field(min_length=1, strict=False)]
+Seconds = Annotated[float, Field(ge=0, le=86400)]
 
 RANDOM = "random"
 """Selects random perturbations instead of a file. `random=N` draws N of them."""
@@ -91,12 +91,12 @@ class Perturbations(Settings):
     )
 
     @classmethod
-    def load(cls, path: Path, net: "TestnetTopology | None" = None) -> "Perturbations":
+    def load(cls, path: Path, net: TestnetTopology | None = None) -> Perturbations:
         """Reads a file of perturbations. If a network is given, it must be able to run them."""
         found = load(cls, path, "name a file, or random")
         return found if net is None else found.checked(net, path)
 
-    def checked(self, net: "TestnetTopology", source: str | Path) -> "Perturbations":
+    def checked(self, net: TestnetTopology, source: str | Path) -> Perturbations:
         """Return self, if this network can run every perturbation.
 
         Raises:

@@ -283,7 +283,7 @@ def _unless_finished(node: NodeView) -> Iterator[None]:
     """A node may finish and exit just before a fault reaches it."""
     try:
         yield
-    except (ProcessLookupError, TestnetFailed):
+    except ProcessLookupError, TestnetFailed:
         if not read_record(node.home).has_result:
             raise
 

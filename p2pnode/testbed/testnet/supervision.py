@@ -60,7 +60,7 @@ def _start_stage(node: NodeView) -> str:
         with node.home.log.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - _LOG_TAIL_BYTES))
             return str(json.loads(file.readlines()[-1])["doing"])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return "starts"
 
 

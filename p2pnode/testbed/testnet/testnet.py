@@ -651,7 +651,7 @@ async def _poll(session: aiohttp.ClientSession, node: NodeView) -> None:
     try:
         async with session.get(node.url("status")) as answer:
             status = as_status(await answer.json())
-    except (OSError, aiohttp.ClientError, TimeoutError, ValueError):
+    except OSError, aiohttp.ClientError, TimeoutError, ValueError:
         return  # not up yet, ended, or paused
     node.status, node.heard_at = status, time.monotonic()
     if status["finished"]:

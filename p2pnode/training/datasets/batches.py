@@ -3,14 +3,14 @@
 import copy
 import math
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from p2pnode.errors import ConfigError
 
-Batch: TypeAlias = Any
+Batch = Any
 """A batch is a tensor, nested tuples, lists or mappings of tensors, or an object with tensors, such as a graph."""
 
 

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from threading import RLock
 from types import FunctionType, ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -22,7 +22,7 @@ import torch
 from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.devices import is_gpu, visiting
 
-Generator: TypeAlias = np.random.Generator | np.random.RandomState | random.Random | torch.Generator
+Generator = np.random.Generator | np.random.RandomState | random.Random | torch.Generator
 
 _GLOBAL = RLock()
 """This lock lets only one thread at a time seed and use the global random generators."""

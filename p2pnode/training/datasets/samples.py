@@ -150,7 +150,7 @@ class Samples:
         """Returns all samples as one batch if they are held as tensors, and None if they are read on demand."""
         return self._tensors
 
-    def mapped(self, change: Callable[[Batch], Batch]) -> "Samples":
+    def mapped(self, change: Callable[[Batch], Batch]) -> Samples:
         """Returns a copy of this data set that draws the same samples, but applies `change` to its batches."""
         other = copy.copy(self)
         vars(other).pop("labels", None)
@@ -254,7 +254,7 @@ class Samples:
             return [batches[index] for index in _scattered(len(batches)).argsort().tolist()]
         return batches
 
-    def relabelled(self, relabel: Callable[[Tensor], Tensor]) -> "Samples":
+    def relabelled(self, relabel: Callable[[Tensor], Tensor]) -> Samples:
         """Returns a data set with the same features, whose labels are changed by the function `relabel`.
 
         The result has no sampling weights, so all its samples are equally likely.
@@ -283,7 +283,7 @@ class Samples:
             code="data.labels-not-found",
         )
 
-    def _sampled(self, loader: "DataLoader[Any]") -> object:
+    def _sampled(self, loader: DataLoader[Any]) -> object:
         """Returns the loader's data set, restricted to the samples that its sampler can draw.
 
         It also records the loader's batch size, its `drop_last`, and the weights of its sampler.

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 
-def indices_of(subset: "Subset[Any]") -> npt.NDArray[np.int64]:
+def indices_of(subset: Subset[Any]) -> npt.NDArray[np.int64]:
     """Returns the indices of a subset as an array. The user may have given them as a tensor on any device."""
     indices: object = subset.indices
     return np.asarray(indices.cpu() if isinstance(indices, Tensor) else indices, np.int64)

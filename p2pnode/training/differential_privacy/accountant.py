@@ -233,7 +233,7 @@ def _root(losses: Tensor, mass: Tensor, delta: float) -> float:
     return float(losses[above - losses.exp() * scaled <= delta][0])
 
 
-def _reach(losses: Sequence["_Loss"], spent: Sequence[Spending], cut: float, sign: int) -> float:
+def _reach(losses: Sequence[_Loss], spent: Sequence[Spending], cut: float, sign: int) -> float:
     """Returns a bound that `sign` times the total privacy loss of all sums exceeds with probability at most `cut`.
 
     It uses Chernoff's bound. The bounds for the signs 1 and -1 tell the accountant how wide its grid must be.

@@ -86,7 +86,7 @@ def withheld_errors() -> Iterator[None]:
     """
     try:
         yield
-    except (P2PNodeError, KeyboardInterrupt):
+    except P2PNodeError, KeyboardInterrupt:
         raise
     except BaseException as error:
         # The new error has no cause, because a traceback would print the message of its cause.

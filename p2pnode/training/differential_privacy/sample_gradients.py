@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from statistics import fmean
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -43,7 +43,7 @@ _ACTIVATIONS_PER_FEATURE = 64
 LeNet keeps 60.
 """
 
-_Surround: TypeAlias = Callable[[int], AbstractContextManager[None]]
+type _Surround = Callable[[int], AbstractContextManager[None]]
 """Such a function takes the position of a pass's first sample, and returns the context in which the pass runs."""
 
 
@@ -274,7 +274,7 @@ def _joined(samples: Sequence[Batch]) -> Batch | None:
             return samples[0] if samples_in(samples[0]) else None
         if samples and all(samples_in(sample) == 1 for sample in samples):
             return map_tensors(torch.cat, *samples)
-    except (ConfigError, RuntimeError):
+    except ConfigError, RuntimeError:
         pass
     return None
 

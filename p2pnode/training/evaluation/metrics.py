@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -25,9 +25,9 @@ class Streaming(Protocol):
     def compute(self) -> object: ...
 
 
-_One: TypeAlias = Callable[[Any, Any], Any] | Streaming
+type _One = Callable[[Any, Any], Any] | Streaming
 
-Metric: TypeAlias = _One | Mapping[str, _One]
+type Metric = _One | Mapping[str, _One]
 """A user's metric is a function of (outputs, labels), a `Streaming` metric, or a mapping of names to several of these.
 
 A function receives the outputs and labels of all test samples, on the CPU. Each metric returns a number, or a mapping

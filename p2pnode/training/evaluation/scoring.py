@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -23,9 +23,9 @@ from p2pnode.training.datasets.batches import Batch, call, is_finite, tensors_in
 from p2pnode.training.devices import CPU, widest_float, without_default_gpu
 from p2pnode.training.evaluation.metrics import Metric, Metrics
 
-_Call: TypeAlias = tuple[Any, dict[str, Any], Tensor]
+type _Call = tuple[Any, dict[str, Any], Tensor]
 
-BatchLoss: TypeAlias = Callable[[Any, Any], Tensor]
+type BatchLoss = Callable[[Any, Any], Tensor]
 """Such a function takes (outputs, labels), and returns the mean loss over the batch as a differentiable scalar."""
 
 _CLASSES = {functional.cross_entropy, functional.nll_loss, functional.multi_margin_loss}
@@ -197,7 +197,7 @@ def judge(
     loss: BatchLoss,
     outputs: Any,  # noqa: ANN401  as the model returns them
     labels: Batch,
-    within: Sequence["_Call"] = (),
+    within: Sequence[_Call] = (),
 ) -> tuple[Tensor, Tensor | None]:
     """Computes the loss of a batch, and finds out which of its labels the model predicted correctly.
 

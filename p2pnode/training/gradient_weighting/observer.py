@@ -2,7 +2,6 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
 import numpy as np
@@ -18,7 +17,7 @@ from p2pnode.training.gradient_weighting.writes import WriteWatch
 from p2pnode.training.host_copies import each_on_host, grouped
 from p2pnode.training.parameters.sharded import Box, is_sharded, local
 
-_Addresses: TypeAlias = tuple[tuple[int, ...], ...]
+type _Addresses = tuple[tuple[int, ...], ...]
 
 
 class _Watches:

@@ -42,7 +42,7 @@ class Reach(NamedTuple):
     decay: float = 0.0
     least_scale: float = 0.0
 
-    def widened(self, other: "Reach") -> "Reach":
+    def widened(self, other: Reach) -> Reach:
         """Returns the bounds that hold for the steps of both."""
         return Reach(*map(max, self, other))
 

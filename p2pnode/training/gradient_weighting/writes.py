@@ -10,7 +10,7 @@ The watch compares values on the tensors' device, and so waits for no GPU. Versi
 import math
 from collections.abc import Sequence
 from itertools import accumulate, count
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -32,7 +32,7 @@ CHECKED_GAPS = 2
 
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
-_Array: TypeAlias = Any
+type _Array = Any
 """This is a tensor or a NumPy array. Both have all the operations that a watch needs."""
 
 

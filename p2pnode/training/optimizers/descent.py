@@ -9,7 +9,7 @@ code also adds λ‖θ‖2 to the loss, but without a gradient, so that term is 
 
 import math
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +19,7 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.training.devices import CPU, is_gpu
 from p2pnode.training.parameters.flat_model import require_like
 
-MakeOptimiser: TypeAlias = Callable[[nn.Module], Any]
+type MakeOptimiser = Callable[[nn.Module], Any]
 """Such a function takes a module, and returns a `torch.optim.Optimizer` of its parameters, possibly with schedules.
 
 `schedules.parse` describes the forms that the result may have.

@@ -9,7 +9,7 @@ itself moves the weights. A state becomes false if it assumes that the weights s
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 import torch
@@ -29,7 +29,7 @@ A lone site gets its own weights back, but as a sum of two numbers in float32.
 _COMPARED_MIN, _COMPARED_MAX = 16, 2**16
 """So many leading elements of a weight are compared with an optimizer's state. Fewer may be alike by chance."""
 
-Mend: TypeAlias = Callable[[dict[str, Any], Mapping[str, Any], Tensor | None], None]
+type Mend = Callable[[dict[str, Any], Mapping[str, Any], Tensor | None], None]
 """Such a function takes a parameter's state, the settings of its group, and its move, which is None if unknown."""
 
 

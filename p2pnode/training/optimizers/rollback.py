@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -23,7 +23,7 @@ from p2pnode.system.files import write_all
 from p2pnode.training.devices import CPU
 from p2pnode.training.host_copies import each_on_host
 
-State: TypeAlias = Any
+type State = Any
 """An optimizer's state consists of tensors and plain values, nested in dicts, lists and tuples."""
 
 MEMORY_BYTES_MAX = 2**25

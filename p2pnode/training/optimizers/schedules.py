@@ -53,7 +53,7 @@ class Schedule:
     monitor: str = ""
     epochs: int = 0
 
-    def with_epoch(self, epoch: int) -> "Schedule":
+    def with_epoch(self, epoch: int) -> Schedule:
         """Returns the schedule of the same scheduler for epochs of so many local steps."""
         return replace(self, every=self.epochs * epoch) if self.epochs else self
 

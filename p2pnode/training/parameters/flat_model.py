@@ -226,7 +226,7 @@ class FlatModel:
         for slopes, found in zip(parts, torch.autograd.grad(loss, parameters, materialize_grads=True), strict=True):
             slopes.copy_(found)
 
-    def accumulate(self, losses: Iterable[Tensor], copies: Sequence["FlatModel"] = ()) -> Tensor:
+    def accumulate(self, losses: Iterable[Tensor], copies: Sequence[FlatModel] = ()) -> Tensor:
         """Sets `gradient` to the gradient of the sum of the scalar losses, and returns that sum on the model's device.
 
         Each loss is differentiated before the next is requested, so only one graph is in memory.

@@ -11,11 +11,11 @@ it never makes torch's call. So the node keeps two rules:
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from inspect import Parameter, signature
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import nn
 
-_Arguments: TypeAlias = tuple[tuple[object, ...], Mapping[str, object]]
+type _Arguments = tuple[tuple[object, ...], Mapping[str, object]]
 
 _MODE_NAMES = ("mode", "training", "train", "train_mode", "is_train", "is_training", "flag", "on", "_")
 """An argument of `train` without torch's default is taken for the mode if it has one of these names."""

@@ -5,14 +5,13 @@ of layers, parameters or buffers, separated by commas.
 """
 
 from collections.abc import Iterable
-from typing import TypeAlias
 
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pnode.errors import ConfigError
 
-Personal: TypeAlias = str | Iterable[str] | None
+type Personal = str | Iterable[str] | None
 """Users name the layers that each site keeps to itself in one of these forms: a name, several names, or None."""
 
 CHECKPOINTED = "_checkpoint_wrapped_module."

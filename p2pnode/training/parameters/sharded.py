@@ -6,14 +6,14 @@ computes only with its `local` shard. The node runs at rank 0, and reads and wri
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
 from p2pnode.training.parameters.obstacles import Obstacle
 
-Box: TypeAlias = tuple[slice, ...]
+type Box = tuple[slice, ...]
 """A box is the part of a whole tensor that one rank holds, given as one slice for each dimension."""
 
 

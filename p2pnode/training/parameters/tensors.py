@@ -228,7 +228,7 @@ def _built(name: str, kind: str, given: Mapping[str, Tensor]) -> Tensor:
         # Torch converts some parts silently, so the result's parts are compared with the given ones.
         if _kind(tensor) == kind and _forms(parts(tensor)) == _forms(given):
             return tensor
-    except (KeyError, IndexError, OverflowError, RuntimeError, TypeError, ValueError):
+    except KeyError, IndexError, OverflowError, RuntimeError, TypeError, ValueError:
         pass
     raise ValueError(f"the parts of {name!r} make no tensor")
 

@@ -7,7 +7,7 @@ training has queued, nor delays them. The host waits once for a parcel of many c
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -24,7 +24,7 @@ CHUNK = 2**18
 This bounds the temporary memory that a transfer needs on a device.
 """
 
-Chunk: TypeAlias = tuple[Tensor, slice]
+type Chunk = tuple[Tensor, slice]
 """A chunk is a view of some rows of a tensor, with its slice of the flat vector."""
 
 

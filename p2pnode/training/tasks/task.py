@@ -9,7 +9,6 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, cached_property, wraps
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -30,7 +29,7 @@ from p2pnode.training.tasks import registry
 from p2pnode.training.tasks.builtin_data import LABELS, load
 from p2pnode.training.tasks.regression import linear, regression_data, within_epsilon
 
-Tamper: TypeAlias = Callable[[nn.Module, Batch, Batch], tuple[Batch, Batch]]
+type Tamper = Callable[[nn.Module, Batch, Batch], tuple[Batch, Batch]]
 
 
 @dataclass(frozen=True, eq=False)
@@ -126,7 +125,7 @@ class Task:
         """Returns a new module with the initial weights for this seed; see `initial`."""
         return initial(self.factory, seed)
 
-    def starting(self, given: Mapping[str, Tensor], source: str | Path) -> "Task":
+    def starting(self, given: Mapping[str, Tensor], source: str | Path) -> Task:
         """Returns a copy of the task whose model starts from the weights `given`.
 
         The weights are loaded each time a model is made. If they do not fit, that error names `source` as their origin.

@@ -2,7 +2,7 @@
 and back.
 """
 
-from typing import Protocol, Self, TypeAlias
+from typing import Protocol, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from p2pnode.aggregation.kernels.llvm import Value
 from p2pnode.arrays.vectors import Vector
 
-Bytes: TypeAlias = NDArray[np.uint8]
+type Bytes = NDArray[np.uint8]
 
 MAGNITUDE_MAX = 2.0**40
 """The largest magnitude that a number in a valid encoded update can have.

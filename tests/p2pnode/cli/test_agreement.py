@@ -76,7 +76,7 @@ def is_shown(genesis, path):
         try:
             if value != present and consent(changed(genesis, path, value)) != consent(genesis):
                 return True
-        except (ConfigError, TypeError, ValueError, AttributeError):  # no value of this field, in this network
+        except ConfigError, TypeError, ValueError, AttributeError:  # no value of this field, in this network
             continue
     return False
 

@@ -155,7 +155,7 @@ def decodes_only_to_itself(data):
     """Every byte string is the one encoding of a message, or raises a WireError."""
     try:
         message = decode(data)
-    except (Malformed, NonCanonical):
+    except Malformed, NonCanonical:
         return
     assert encode(message) == data
 

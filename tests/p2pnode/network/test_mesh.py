@@ -493,7 +493,7 @@ async def test_flooding_address_costs_few_handshakes_and_blocks_no_other_address
 async def test_other_members_can_open_each_channel_once(tmp_path):
     a, b, c = members_of(tmp_path, 3)
     async with running(b):
-        for dialer, sent, status in (
+        for caller, sent, status in (
             (c, request(), b" 101 "),
             (b, request(), b" 403 "),
             (a, request("other"), b" 426 "),
@@ -501,7 +501,7 @@ async def test_other_members_can_open_each_channel_once(tmp_path):
             (a, request(), b" 101 "),
             (a, request(), b" 409 "),
         ):
-            reader, _ = await dialer.dial(b, sent)
+            reader, _ = await caller.dial(b, sent)
             assert status in await reader.readline()
         assert (b.links, b.mesh.connected) == ([], ())
 

@@ -30,7 +30,7 @@ class Ticket(Settings):
     lot: Digest | None = None
 
     @classmethod
-    def new(cls, terms: str) -> "Ticket":
+    def new(cls, terms: str) -> Ticket:
         return cls(terms=terms, share=secrets.token_hex(32))
 
     def proves(self, genesis: Genesis, shares: Sequence[str]) -> bool:

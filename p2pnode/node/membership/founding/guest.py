@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import blake3
 
@@ -93,8 +93,6 @@ _REFUSALS: dict[Refusal, tuple[str, str, str]] = {
     ),
 }
 """The code, the text and the remedy of the error for each reason that a founder gives for a refusal."""
-
-Outcome = TypeVar("Outcome")
 
 
 class Tickets(Protocol):
@@ -281,7 +279,7 @@ class Guest:
             while (await self._patiently(lambda: self._ask("confirm", terms), _RETRY_S)).waiting and for_all:
                 await asyncio.sleep(_HOLD_MIN_S)
 
-    async def _patiently(self, attempt: Callable[[], Awaitable[Outcome]], seconds: float) -> Outcome:
+    async def _patiently[Outcome](self, attempt: Callable[[], Awaitable[Outcome]], seconds: float) -> Outcome:
         deadline, warned = None, False
         while True:
             try:

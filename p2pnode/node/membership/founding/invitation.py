@@ -57,7 +57,7 @@ class Invitation:
         return f"p2pnode{INVITATION.version}_{self.site}_{_base32(data + _checksum(self.site, data))}"
 
     @classmethod
-    def parse(cls, text: str) -> "Invitation":
+    def parse(cls, text: str) -> Invitation:
         """Read an invitation. Letter case, surrounding quotes and the line breaks of a mail do not matter.
 
         Raises:

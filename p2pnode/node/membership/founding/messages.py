@@ -6,7 +6,7 @@ the founder cannot put instructions on a site's screen.
 
 import asyncio
 import json
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -73,7 +73,7 @@ class Request(Settings):
     @classmethod
     def signed(
         cls, kind: Kind, site: NodeKey, founder: bytes, secret: bytes, terms: str | None, card: Member | None = None
-    ) -> "Request":
+    ) -> Request:
         proof = site.sign(_statement(founder, secret)).hex()
         return cls(kind=kind, secret=secret.hex(), key=site.public_key.hex(), proof=proof, terms=terms, card=card)
 
@@ -110,9 +110,6 @@ class Reply(Settings):
     past: _Past = Field(default_factory=dict)
 
 
-Message = TypeVar("Message", Request, Reply)
-
-
 class OtherVersion(Malformed):
     """The other side runs a release with another version of these messages."""
 
@@ -122,7 +119,7 @@ def encode(message: Request | Reply) -> bytes:
     return len(data).to_bytes(_LENGTH_BYTES) + data
 
 
-def decode(kind: type[Message], data: bytes) -> Message:
+def decode[Message: (Request, Reply)](kind: type[Message], data: bytes) -> Message:
     """The message in these bytes, which lack the length.
 
     Raises:
@@ -139,7 +136,7 @@ def decode(kind: type[Message], data: bytes) -> Message:
         raise Malformed(str(error)[:300]) from error
 
 
-async def receive(kind: type[Message], reader: asyncio.StreamReader) -> Message:
+async def receive[Message: (Request, Reply)](kind: type[Message], reader: asyncio.StreamReader) -> Message:
     """Read one message.
 
     Raises:

@@ -80,7 +80,7 @@ class Memory(Settings):
 
     def inviting(
         self, terms: Terms, names: Sequence[str], renew: Collection[str], now: float, valid_s: float
-    ) -> "Memory":
+    ) -> Memory:
         """With a seat for each of these sites. Open invitations stay valid, unless they are to be renewed."""
         if self.final is not None and self.terms == terms.digest and not renew:
             return self
@@ -95,19 +95,19 @@ class Memory(Settings):
         )
         return self._seating(terms, tuple(seats))
 
-    def proposing(self, terms: Terms, members: Sequence[Member], invited: Sequence[Seat] = ()) -> "Memory":
+    def proposing(self, terms: Terms, members: Sequence[Member], invited: Sequence[Seat] = ()) -> Memory:
         """With a seat for each of these members, and these seats of invited sites."""
         seats = (*(Seat(name=member.name, card=member) for member in members), *invited)
         return self._seating(terms, seats)
 
-    def _seating(self, terms: Terms, seats: tuple[Seat, ...]) -> "Memory":
+    def _seating(self, terms: Terms, seats: tuple[Seat, ...]) -> Memory:
         same = [(seat.card, seat.secret) for seat in self.seats] == [(seat.card, seat.secret) for seat in seats]
         if same and self.terms == terms.digest:
             return self
         memory = Memory(terms=terms.digest, seats=seats)
         return memory if self.ticket is None else memory.undrawn()
 
-    def undrawn(self) -> "Memory":
+    def undrawn(self) -> Memory:
         """Without a draw that has begun. Its shares may be known, so every site must accept again, with a new one."""
         seats = tuple(seat.model_copy(update={"accepted": None, "pledge": None, "share": None}) for seat in self.seats)
         return self.model_copy(update={"seats": seats, "ticket": None})

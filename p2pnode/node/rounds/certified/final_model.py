@@ -10,7 +10,6 @@ sites happen to agree on it. A buffer is a constant if all but f of the members 
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -34,7 +33,7 @@ from p2pnode.training.parameters.weights import Stored, content, plain_names, te
 _COMPARED_SAMPLES = 1000
 """A site compares its own statistics with the common ones on at most so many test samples."""
 
-Signed: TypeAlias = Callable[[], ModelCertificate | None]
+type Signed = Callable[[], ModelCertificate | None]
 """Returns the quorum's signatures on the final model, or None if the node does not have them."""
 
 

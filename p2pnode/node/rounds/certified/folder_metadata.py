@@ -42,7 +42,7 @@ def are_signed(manifest: Manifest, metadata: Mapping[str, str], file: Path) -> b
     """
     try:
         stated = _Outline.model_validate(_FORMAT.content(dict(json.loads(metadata[OUTLINE])), file))
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return False
     entries = {name: value for name, value in metadata.items() if name != OUTLINE}
     is_known = outline_of(stated.layout, stated.metadata) in manifest.outlines

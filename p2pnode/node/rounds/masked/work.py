@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 
@@ -51,7 +50,7 @@ class _OwnPieces:
     record: Record
 
 
-MaskOutcome: TypeAlias = MaskEvent | _OwnPieces | None
+type MaskOutcome = MaskEvent | _OwnPieces | None
 
 
 class MaskedWork(RoundWork):

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -21,7 +21,7 @@ BEST_MODEL = "best_model"
 _OWN = ("personal", "loop")
 """The entries of `Learner.local_state` that are part of the model: personal layers and running statistics."""
 
-OwnPart: TypeAlias = Mapping[str, NDArray[Any]]
+type OwnPart = Mapping[str, NDArray[Any]]
 
 _ROUND, _WITHOUT_GAIN, _STOPPED = range(3)
 

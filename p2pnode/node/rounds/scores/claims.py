@@ -5,7 +5,7 @@ import struct
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Literal, NamedTuple, TypeAlias, get_args
+from typing import Literal, NamedTuple, get_args
 
 from p2pnode.outputs.scores import ScoreJson, ValidationScoreJson
 from p2pnode.protocols.committee import one_honest_quorum
@@ -24,7 +24,7 @@ TRAILER_BYTES = 256
 WORST = 2**30
 """The `change` from any loss to one that is not finite."""
 
-Data: TypeAlias = Literal["all", "part", "test", "common", "personal", "script"]
+Data = Literal["all", "part", "test", "common", "personal", "script"]
 """The data on which a site scores the model that left it out; `docs/reference/sets.md` explains each name."""
 
 _DATA: tuple[Data | None, ...] = (None, *get_args(Data))

@@ -80,7 +80,7 @@ class Record:
         """The site takes the rounds from this one on again, and scores them anew."""
         self.rounds = {at: one if at < step else replace(one, own=None) for at, one in self.rounds.items()}
 
-    def comparable(self) -> "Record":
+    def comparable(self) -> Record:
         """Without the scores that are known to be of other data. A site's data have changed if their number has."""
         rounds = {step: entry for step, entry in sorted(self.rounds.items()) if step >= self.since}
         samples = {name: score.samples for entry in rounds.values() for name, score in entry.sites.items()}
@@ -95,7 +95,7 @@ class Record:
         return json.dumps(saved).encode()
 
     @classmethod
-    def load(cls, data: bytes) -> "Record":
+    def load(cls, data: bytes) -> Record:
         def score(values: dict[str, Any] | None) -> Score | None:
             return None if values is None else Score(**values)
 

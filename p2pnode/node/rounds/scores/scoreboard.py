@@ -104,7 +104,7 @@ class Terms:
     rollback: bool = False
 
     @classmethod
-    def of(cls, genesis: Genesis, config: NodeConfig) -> "Terms":
+    def of(cls, genesis: Genesis, config: NodeConfig) -> Terms:
         return cls(
             [member.name for member in genesis.members],
             config.name,

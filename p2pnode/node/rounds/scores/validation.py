@@ -46,7 +46,7 @@ def validate(trainer: Trainer, stopped: Callable[[], bool]) -> Claim:
     return Claim(Score(seen.loss, seen.samples, metrics, held_out=train or has_tests), data=data)
 
 
-def _unseen(trainer: Trainer, table: "TableTask | None") -> Data:
+def _unseen(trainer: Trainer, table: TableTask | None) -> Data:
     """Returns the most of a site's data on which the model without that site can be judged."""
     task = trainer.task
     if trainer.personal is not None:  # The site has trained these layers on its training rows.

@@ -51,14 +51,14 @@ class ModelVerdict:
     ]
     text: str
 
-    def after(self, first_remedy: str) -> "ModelVerdict":
+    def after(self, first_remedy: str) -> ModelVerdict:
         """Returns a verdict on a bad model with these words before its remedy. Any other verdict stays as it is."""
         if self.kind in ("better without a site", "not checked", "not chosen"):
             return self
         found = Finding.of("verdict.no-better", "note", self.text)  # Only its split into text and remedy is used.
         return ModelVerdict(self.kind, replace(found, remedy=first_remedy + found.remedy).message)
 
-    def with_way_back(self, words: str) -> "ModelVerdict":
+    def with_way_back(self, words: str) -> ModelVerdict:
         """Returns a verdict on a model that was better earlier with these words after its remedy."""
         is_past_its_best = self.kind in ("no better", "higher loss", "worse than earlier", "weights exploded")
         return ModelVerdict(self.kind, f"{self.text}. {words}") if is_past_its_best else self

@@ -23,7 +23,7 @@ class GradientSizesSection(Section):
 
     name = "gradient_sizes"
 
-    def __init__(self, weighting: "Weighting", training: LocalTraining, updates: PlainUpdateSection) -> None:
+    def __init__(self, weighting: Weighting, training: LocalTraining, updates: PlainUpdateSection) -> None:
         assert training.learner.private is None, "the noise does not cover the sizes"
         self.lengths = {TRAINING: weighting.format.nbytes}
         self._weighting, self._training, self._updates = weighting, training, updates

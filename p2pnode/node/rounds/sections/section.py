@@ -3,14 +3,14 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from numpy.typing import NDArray
 
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.header import PeerId, Slot
 
-Arrays: TypeAlias = dict[str, NDArray[Any]]
+type Arrays = dict[str, NDArray[Any]]
 """Contiguous arrays, by their names in a checkpoint."""
 
 
@@ -58,7 +58,7 @@ class Section(ABC):
         return True
 
     @abstractmethod
-    def receive(self, agreed: "AgreedRound") -> None:
+    def receive(self, agreed: AgreedRound) -> None:
         """Takes the members' statements, of which up to f may be any valid bytes.
 
         The common state must get the same bits at every member.

@@ -147,6 +147,6 @@ class Growth:
         return json.dumps(asdict(self)).encode()
 
     @classmethod
-    def load(cls, data: bytes) -> "Growth":
+    def load(cls, data: bytes) -> Growth:
         saved = json.loads(data)
         return cls(**saved | {"marks": [(step, peak) for step, peak in saved["marks"]]})

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from threading import get_ident
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -37,7 +37,7 @@ from p2pnode.training.trainer import Trainer
 if TYPE_CHECKING:
     from p2pnode.training.differential_privacy.private_gradients import PrivateSums
 
-TaskTransform: TypeAlias = Callable[[Task], Task]
+type TaskTransform = Callable[[Task], Task]
 """Changes the task that the genesis names."""
 
 
@@ -167,7 +167,7 @@ def _of_script(member: AdmittedMember, script: Script) -> Prepared:
 def _of_task(
     member: AdmittedMember,
     source: TaskSource,
-    private: "Callable[[int, int], PrivateSums | None] | None",
+    private: Callable[[int, int], PrivateSums | None] | None,
     stopped: Callable[[], bool],
     begins: Callable[[str], None],
 ) -> Prepared:

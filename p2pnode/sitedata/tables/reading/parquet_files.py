@@ -41,7 +41,7 @@ def read_parquet(path: Path) -> Cells:
                 require_at_most(path, unpacked := unpacked + size, BYTES_MAX, "unpacked bytes")
                 try:
                     parts.append(_as_cells(part, field.type))
-                except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+                except pa.ArrowInvalid, pa.ArrowNotImplementedError:
                     content = f"values of the type {tidy(str(field.type)[:60])}"
                     break
             if content is not None:

@@ -5,7 +5,7 @@ Each distinct text of a column is interpreted only once.
 
 from collections.abc import Sequence
 from functools import cached_property, lru_cache
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
 import pyarrow as pa
@@ -17,7 +17,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.tables.reading.cells import MISSING, NO_NUMBER, Cells
 from p2pnode.sitedata.wording import listed
 
-DecimalMark: TypeAlias = Literal["point", "comma"]
+type DecimalMark = Literal["point", "comma"]
 
 _SPACES = " '’\xa0\u202f\u2009"
 _MARKS: dict[DecimalMark, tuple[str, str]] = {"point": (".", ","), "comma": (",", ".")}

@@ -97,7 +97,7 @@ class _Workbook:
         self._dates = {style for style, code in enumerate(codes) if is_date_format(code)}
         self._durations = {style for style in self._dates if is_timedelta_format(codes[style])}
 
-    def table(self, search: HeaderSearch) -> tuple[str, "_Sheet"]:
+    def table(self, search: HeaderSearch) -> tuple[str, _Sheet]:
         """Returns the title and the parser of the sheet that has the most wanted column names in one row."""
         heads = {title: self._sheet(title).rows(HEAD_ROWS) for title in self._parts}
         scores = {title: (search.matches(head), any(head)) for title, head in heads.items()}
@@ -108,7 +108,7 @@ class _Workbook:
         _require_small(self._path, self._count_rows(title), max(map(len, heads[title]), default=0))
         return title, self._sheet(title)
 
-    def _sheet(self, title: str) -> "_Sheet":
+    def _sheet(self, title: str) -> _Sheet:
         source = self._archive.open(self._parts[title])
         return _Sheet(self._path, source, self._texts, True, self._epoch, self._dates, self._durations)
 

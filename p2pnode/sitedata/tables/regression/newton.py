@@ -4,7 +4,7 @@ All members run this code on the same sums, so it uses only `algebra`. An inform
 inverse is the covariance of the estimate. The limits are for the coefficients of scaled columns.
 """
 
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,10 +13,10 @@ from p2pnode.aggregation.reproducible import total
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
 
-Record: TypeAlias = NDArray[Any]
+type Record = NDArray[Any]
 """One element of a structured array, of shape (). Its fields are views, so they change the array."""
 
-Fields: TypeAlias = list[tuple[str, str, tuple[int, ...]]]
+type Fields = list[tuple[str, str, tuple[int, ...]]]
 """The name, the type and the shape of each field of a `Record`."""
 
 _DAMPING_SHARE, _DAMPING_MIN, _DAMPING_MAX = 1e-9, 1e-15, 1e-7

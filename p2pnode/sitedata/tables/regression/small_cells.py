@@ -9,7 +9,7 @@ applies them to single columns.
 """
 
 from dataclasses import dataclass
-from typing import Self, TypeAlias
+from typing import Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.sitedata.statistics import Numbers
 
-Mask: TypeAlias = NDArray[np.bool_]
+type Mask = NDArray[np.bool_]
 
 _CELLS_AT_ONCE = 2**22
 

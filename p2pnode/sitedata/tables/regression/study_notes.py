@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 
@@ -13,9 +12,6 @@ from p2pnode.sitedata.tables.regression.agreement import dissenters, gap_in, has
 from p2pnode.sitedata.tables.regression.terms import Term
 from p2pnode.sitedata.tables.regression.undetermined import terms_in_words
 from p2pnode.sitedata.wording import counted, listed
-
-_Item = TypeVar("_Item")
-_Key = TypeVar("_Key", bound=Hashable)
 
 _CAUSES: dict[Gap, tuple[str, str]] = {
     "no contrast": (
@@ -171,8 +167,10 @@ def _advice(sites: Sequence[str], remedy: str, check: str) -> str:
     return f"The fit without {' or '.join(sites)} does not show that, so the cause may lie at {which}. Remedy: {check}"
 
 
-def _grouped(items: Iterable[_Item], key: Callable[[_Item], _Key]) -> Iterable[tuple[_Key, list[_Item]]]:
-    groups: dict[_Key, list[_Item]] = {}
+def _grouped[Item, Key: Hashable](
+    items: Iterable[Item], key: Callable[[Item], Key]
+) -> Iterable[tuple[Key, list[Item]]]:
+    groups: dict[Key, list[Item]] = {}
     for item in items:
         groups.setdefault(key(item), []).append(item)
     return groups.items()

@@ -11,7 +11,6 @@ Both designs spread the outcome more evenly than chance does:
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import TypeAlias
 
 import numpy as np
 import pyarrow as pa
@@ -26,7 +25,7 @@ from p2pnode.sitedata.tables.reading.values import Values
 from p2pnode.sitedata.tables.schema.identifiers import names_patients
 from p2pnode.sitedata.tables.schema.survey import Survey
 
-_Codes: TypeAlias = NDArray[np.integer]
+type _Codes = NDArray[np.integer]
 """Numbers the distinct cells of a column from 0, and gives each row the number of its cell."""
 
 _COUNT = re.compile(r"n|anzahl|(n|num|number|numberof)?(patients|people|persons|subjects)|number|.*counts?|freq.*")

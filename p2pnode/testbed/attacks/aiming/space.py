@@ -6,7 +6,7 @@ All numbers are rounded, so that the attack that is printed is the one that ran.
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from random import Random
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from p2pnode.testbed.attacks.aiming.aims import (
     ADAPT,
@@ -23,7 +23,7 @@ from p2pnode.testbed.attacks.aiming.aims import (
     Aim,
 )
 
-Attacks: TypeAlias = tuple[str, ...]
+type Attacks = tuple[str, ...]
 """The attacks that the Byzantine nodes combine in one training."""
 
 _NEGATE = "trained=1+goal=negate+rows=all+rate=10+steady=0.8+reach=4"

@@ -48,7 +48,7 @@ class Lies(NamedTuple):
     accusation: bytes
 
     @classmethod
-    def draw(cls, random: Random, accusation: bytes) -> "Lies":
+    def draw(cls, random: Random, accusation: bytes) -> Lies:
         names = random.sample(LIES, random.choice((0, 1, 1, 2, 2, 2)))
         return cls(frozenset(names), random.choice(_DELAYS), accusation)
 

@@ -3,7 +3,6 @@
 from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from p2pnode.protocols.effects import Proposal
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -47,7 +46,7 @@ class HangUp:
     peer: PeerId
 
 
-LinkAction: TypeAlias = Throttle | HangUp
+type LinkAction = Throttle | HangUp
 """What only an attacker does with its links."""
 
 

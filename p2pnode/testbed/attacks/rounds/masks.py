@@ -4,7 +4,6 @@ from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
-from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -41,7 +40,7 @@ from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, VectorAttack
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 
-Shown: TypeAlias = Callable[[Masked], NDArray[np.int64]]
+type Shown = Callable[[Masked], NDArray[np.int64]]
 """Gives the x of any payload. Only the simulator can, since it has all members' keys."""
 
 _BEYOND = frozenset({"false-length", "out-of-range"})

@@ -25,7 +25,7 @@ another member has left for the next network.
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from p2pnode.config.changes import ChangeDocument, applies, next_genesis, succession, unproven
 from p2pnode.node.events import Action, ChangeReceived, Compute, Event, Leave, OwnerApproves
@@ -61,7 +61,7 @@ AWAY_MAX_S = 3000.0
 _ROUNDS_MAX = 3 * STOP_MARGIN
 """Rounds that the old network is expected to take, for the limit on deliveries."""
 
-_Held: TypeAlias = tuple[Slot, Digest] | None
+type _Held = tuple[Slot, Digest] | None
 
 
 class ChangingNetwork(AccountedNetwork):

@@ -67,7 +67,7 @@ class SimulatedLog:
     def flushed(self, slot: Slot, kind: int) -> list[Payload]:
         return [one.data for one in self._records if (one.slot, one.kind) == (slot, kind)]
 
-    def go_back_to(self, backup: "SimulatedLog") -> None:
+    def go_back_to(self, backup: SimulatedLog) -> None:
         self.durable, self._records, self._unwritten = dict(backup.durable), list(backup._records), []
         self.forgotten = backup.forgotten
 
@@ -110,13 +110,13 @@ class RoundDisk(Disk):
         """The number of durable signatures that exclude others."""
         return len(self._durable)
 
-    def backup(self) -> "RoundDisk":
+    def backup(self) -> RoundDisk:
         """Returns a copy of all that is durable."""
         backup = RoundDisk(self.sign_anything)
         backup.go_back_to(self)
         return backup
 
-    def go_back_to(self, backup: "RoundDisk") -> None:
+    def go_back_to(self, backup: RoundDisk) -> None:
         """Replace the journal of signatures, the log, the checkpoint, the proofs and the votes on a change."""
         self._durable, self._pending = dict(backup._durable), {}
         self._min_step, self.unsigned = backup._min_step, backup.unsigned

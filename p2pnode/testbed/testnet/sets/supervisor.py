@@ -10,7 +10,6 @@ import re
 import time
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import TypeAlias
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
@@ -38,7 +37,7 @@ class SavedResult(ResultJson):
     """The time of the result's file."""
 
 
-RunResults: TypeAlias = dict[str | None, dict[str, SavedResult]]
+type RunResults = dict[str | None, dict[str, SavedResult]]
 """The honest nodes' results by their names, for each run by the site that it leaves out, or None."""
 
 

@@ -2,11 +2,11 @@
 
 import numpy as np
 import pytest
+from p2pnode.defence.stages.norms import Norm, clipped_again
 
 from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, SIZES, Statements, WeightSizes
 from p2pnode.aggregation.huber import floored_huber_weights
 from p2pnode.defence.stages.members import capped_weights
-from p2pnode.defence.stages.norms import Norm, clipped_again
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.kernels import SPAN, padded

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
+from p2pnode.defence.stages.sketch import BUCKETS, Sketch
 
 from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, Statements
-from p2pnode.defence.stages.sketch import BUCKETS, Sketch
 from p2pnode.defence.updates import ShortenedUpdates, Updates
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.updates.codecs import CODECS

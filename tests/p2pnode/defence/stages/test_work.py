@@ -2,12 +2,12 @@
 
 import numpy as np
 import pytest
+from p2pnode.defence.stages.sketch import BUCKETS
 
 from p2pnode.aggregation.huber import huber_weights
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.defence.stages.accounts import RECOVERY, WORK_FALL
-from p2pnode.defence.stages.sketch import BUCKETS
 from p2pnode.defence.stages.work import OPINION_STEP, WINDOW_MIN, Judge, judge_bytes, verdict
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
