@@ -12,11 +12,14 @@ from benchmarks.support import byzfl_library
 from p2pnode.aggregation import aggregate
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import RecipeSettings, Training
+from p2pnode.defence.stages.fold import Fold
+from p2pnode.defence.stages.judge import Judge
 from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.updates.payload import Claim
+from tests.p2pnode.defence import network
 from tests.p2pnode.defence.from_specification import stated_sizes
 from tests.quotations import assert_quoted
 from tests.test_architecture import ROOT
@@ -36,26 +39,51 @@ def test_models_have_the_bits_of_a_node(n, f, local_steps):
     training = Training(steps=12, local_batch=1, momentum=0.9, lr=1.0)
     node = first_model(np.ones(LENGTH, np.float32), settings.recipe(Committee(n, f)), training, f)
     rule, model, random = (
-        p2pnode.Aggregator(f, 12, local_steps=local_steps),
+        p2pnode.Aggregator(f, 12, local_steps=local_steps, shapes=SHAPES),
         torch.ones(LENGTH),
         np.random.default_rng(0),
     )
+    fold = Fold(SHAPES, str(torch.initial_seed()).encode())
+    node.judges += (Judge(fold, [*map(str, range(n))], me) for me in range(n))
     moments = [random.lognormal(0, 4, shape) for shape in SHAPES]
     stated = Statements(SizeFormat(SHAPES).parts, dict.fromkeys(range(n), stated_sizes(moments)))
     for step in range(12):
         rows = [None if step == 3 and not at else row for at, row in enumerate(attacked(step, n, f))]
-        rows[-1][moments[0].argmax()] += 9  # Only the norm of the sizes sees this.
+        for row in rows[1:-1]:
+            row[:1200:3] *= 0.1  # The judges see that the last member pulls where the others hardly do.
+        rows[-1][moments[0].argmax()] += 9  # The norm of the sizes sees this.
         sent = {at: node.format.encode(row.numpy(), Claim()) for at, row in enumerate(rows) if row is not None}
-        node.advance(step, sent, stated)
+        node.advance(step, sent, stated, {at: node.judges[at].opinions() for at in sent})
         model = rule(rows, model, iter([[*map(torch.tensor, moments)]] * (n - 1) + [None]))
         assert model.numpy().tobytes() == node.vector.tobytes()
-    assert n - 1 in node.accounts.lowered()
+    assert node.accounts.factors[:n].min() < 0.9
 
 
-def test_it_has_the_norms_that_aggregate_lacks():
-    rows = attacked(0)
-    rows[4], rows[4, :3] = 0, 30
-    assert p2pnode.Aggregator(1, 5)(rows)[:3].mean() < aggregate("judged-huber-mean", rows, f=1)[:3].mean() / 2
+def test_it_has_the_norm_of_the_sizes_that_aggregate_lacks():
+    rows, moments = attacked(0), torch.ones(LENGTH)
+    rows[4], rows[4, :3], moments[:3] = 0, 30, 1e4
+    ours = p2pnode.Aggregator(1, 5)(rows, None, [[moments]] * 5)
+    assert ours[:3].mean() < aggregate("judged-huber-mean", rows, f=1)[:3].mean() / 2
+
+
+@pytest.mark.parametrize("shapes", [[network.SHAPE], [torch.Size([0]), torch.Size(network.SHAPE)]])
+def test_shapes_let_the_judges_see_noise_where_the_loss_is_flat(shapes):
+    def share(**options):
+        rule, random = p2pnode.Aggregator(1, 100, **options), np.random.default_rng(0)
+        for _ in range(20):
+            rows = random.normal(size=(5, network.LENGTH)) * (network.STEEP + 0.1 * network.FLAT)
+            rows[4] = random.normal(size=network.LENGTH) * network.FLAT
+            rule(torch.from_numpy(rows))
+        return rule.shares[4]
+
+    assert share(shapes=shapes) < 0.5 < 0.9 < share()
+
+
+@pytest.mark.parametrize("f", [0, 1])
+@pytest.mark.parametrize("shapes", [[], SHAPES[:1], [*SHAPES, ()]])
+def test_shapes_of_another_model_are_refused(shapes, f):
+    with pytest.raises(ShapeMismatch, match=f"the shapes have .* but the updates have {LENGTH}"):
+        p2pnode.Aggregator(f, 5, shapes=shapes)(attacked(0))
 
 
 def test_update_that_is_not_finite_counts_as_an_absent_one():

@@ -16,7 +16,7 @@ def aggregated(rule, rows, f, samples=None):
     form = UpdateFormat("float32", rows.shape[1])
     prior = capped_weights(samples or [1] * len(rows), f)
     payloads = [form.encode(row, Claim()) for row in rows]
-    updates = Updates(form, range(len(rows)), payloads, prior, f, 0, 1, None, None, np.ones(len(rows)))
+    updates = Updates(form, range(len(rows)), payloads, prior, f, 0, 1, None, None, np.zeros(len(rows), np.uint8))
     outcome = apply_rule(plain_rule(rule), updates, None)
     outcome.reader()(slice(0, form.length), numbers := span_buffer(form.length))
     return numbers[: form.length], outcome

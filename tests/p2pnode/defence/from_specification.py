@@ -1,23 +1,26 @@
 """The default of `consensus` (`judged-huber-mean`), in float64 and with the specification's letters."""
 
 import math
+import re
+from fractions import Fraction
+from types import SimpleNamespace
 
 import numpy as np
 from numpy.linalg import norm
 
+from tests.test_architecture import ROOT
+
 ONE = 176  # The byte of the size 1.
-LONGEST, HEAVIEST_MAX, RAISE = 1.5, 0.4, 1.05
-HEAVIEST_SHARE = 1 / 3
-HUBER_STEPS, LEFT_MIN, OUTWEIGHED = 12, 0.25, 0.75
-HEADING_ROOM, HEADING_LENGTH_MIN, SIZES_ROOM = 2, 1000, 1.5
-SWAY_DECAY, SETBACK_DECAY, WINNING_DECAY = 0.8, 0.95, 0.8
-OWN_SWAY, OWN_WINNING, SHARED_SWAY, SHARED_SETBACK, SHARED_WINNING = 0.7, 0.15, 0.03, 0.07, 0.07
-CHANCE, STANDING_MIN, RECOVERY, WORK_FALL = 2, 0.002, 1.05, 0.8
-WINDOWS, WINDOW_MIN, LEAD, SIZED_LEAD, LEAD_MAX = 4, 5, 0.3, 0.4, 0.6
-SPREAD_ROOM, OPINION_STEP, MARGIN, REST, FLAT_LENGTH_MIN, REST_MARGIN = 0.5, 1 / 32, 0.4, 0.06, 1000, 4
-GROWTH_ROOM, SMALL_WEIGHTS = 1.5, 2
-ROUNDS_MIN, ROOM = 10, 2
-JUMP, MOMENTUM_REACH, LAST_RATE, USUAL_RATE, ZEROED = 3, 0.8, 0.3, 0.7, 1 / 64
+
+
+def constants():
+    page = (ROOT / "docs/specification/updates.md").read_text(encoding="utf-8").partition("\n## Constants")[2]
+    rows = re.findall(r"^\| (`[A-Z_`, ]+`) \| ([\d./]+) \|", page, re.MULTILINE)
+    values = {name: Fraction(value) for names, value in rows for name in re.findall(r"\w+", names)}
+    return SimpleNamespace(**{name: int(v) if v.is_integer() else float(v) for name, v in values.items()})
+
+
+K = constants()
 
 
 def hi(k, v):
@@ -137,7 +140,7 @@ def weighed(update, me, stated, p, shapes, f):
 
     at = np.concatenate([np.arange(weights.start, weights.stop) for _, _, weights in chosen])
     change = update[at] * own / (c * mean)
-    update[at] = change * cut(norm(change), LONGEST * norm(update[at]))
+    update[at] = change * cut(norm(change), K.LONGEST * norm(update[at]))
     return update
 
 
@@ -150,7 +153,7 @@ def plain_weights(samples, f):
     cap, beyond = int(samples.min()), int(samples.max()) + 1
     while beyond - cap > 1:
         middle = (cap + beyond) // 2
-        if heaviest_share(np.minimum(samples, middle), f) <= HEAVIEST_SHARE:
+        if heaviest_share(np.minimum(samples, middle), f) <= K.HEAVIEST_SHARE:
             cap = middle
         else:
             beyond = middle
@@ -174,86 +177,50 @@ def group_pull(lengths, pulls, f):
     return lengths + np.sort(support, axis=1)[:, ::-1][:, : f - 1].sum(axis=1)
 
 
-def huber_weights(pi, factor, x, f):
-    """H(π, F)."""
+def huber_weights(pi, x, f):
     typical = lo(f + 1, lo(min(f + 2, len(x) - f), distances(x)))
-    w = central(x, f)
-    for _ in range(HUBER_STEPS):
-        pulls = x - w @ x
+    h = central(x, f)
+    for _ in range(K.HUBER_STEPS):
+        pulls = x - h @ x
         delta = norm(pulls, axis=1)
         if f == 1:
-            w = unit(pi * factor * cut(delta, hi(2, factor * delta)))
+            h = unit(pi * cut(delta, hi(2, delta)))
         else:
-            c = cut(delta, max(hi(2 * f + 1, factor * delta), lo(f + 1, factor * delta), typical / 2))
+            c = cut(delta, max(hi(2 * f + 1, delta), lo(f + 1, delta), typical / 2))
             gamma = group_pull(c * delta, pulls, f)
-            w = unit(pi * factor * c * cut(gamma, hi(f + 1, factor * gamma)))
+            h = unit(pi * c * cut(gamma, hi(f + 1, gamma)))
+    return h
+
+
+def sized_weights(h, pi, x, f):
+    """w. The updates x are already multiplied by their scales."""
+    rho = min(K.SIZES_ROOM, max(1, K.OUTWEIGHED * (len(x) - f) / f))
+    w = central(x, f)
+    for _ in range(K.HUBER_STEPS):
+        pulls = x - w @ x
+        lengths = h / pi * norm(pulls, axis=1)
+        c = cut(lengths, rho * hi(f + 1, lengths))
+        if f > 1:
+            gamma = group_pull(c * lengths, pulls, f)
+            c = c * cut(gamma, rho * hi(f + 1, gamma))
+        e = (K.LEFT_MIN - h @ c) / (1 - h @ c) if h @ c < K.LEFT_MIN else 0
+        w = unit(h * (c + (1 - c) * e))
     return w
 
 
-def lower(h, c):
-    left = h @ c
-    e = (LEFT_MIN - left) / (1 - left) if left < LEFT_MIN else 0
-    return unit(h * (c + (1 - c) * e))
-
-
-def robust_weights(pi, factor, x, f, norms):
-    """W(π, F). Each further norm is a pair of its scales and its room."""
-    h = huber_weights(pi, factor, x, f)
-    smallest = np.ones(len(x))
-    for s, room in norms:
-        rho = min(room, max(1, OUTWEIGHED * (len(x) - f) / f))
-        w = central(x * s, f)
-        for _ in range(HUBER_STEPS):
-            pulls = (x - w @ x) * s
-            lengths = h / (pi * factor) * norm(pulls, axis=1)
-            c = cut(lengths, rho * hi(f + 1, factor * lengths))
-            if f > 1:
-                gamma = group_pull(c * lengths, pulls, f)
-                c = c * cut(gamma, rho * hi(f + 1, factor * gamma))
-            w = lower(h, c)
-        smallest = np.minimum(smallest, c)
-    return lower(h, smallest) if norms else h
-
-
-def too_heavy(v, factor, f):
-    return factor.min() < 1 and heaviest_share(v, f) > max(HEAVIEST_MAX, f / (2 * f + 1))
-
-
-def factors(standing, f):
-    """F."""
-    factor = np.minimum(1, standing / lo(f + 1, standing))
-    while too_heavy(factor, factor, f):
-        factor = np.minimum(1, np.maximum(factor, RAISE * factor.min()))
-    return factor
-
-
-def entries(x, w, factor, mu, s, f):
-    """A row of sway, setback, winning and length for each member. Without the norm of the sizes, s is None."""
-    sway = setback = winning = length = np.zeros(len(x))
-    a = w @ x
-    y = x - a
-    r = hi(f + 1, norm(y, axis=1))
-    if r > 0 and a.any():
-        z = y * cut(norm(y, axis=1, keepdims=True), r) / r
-        nu = mu - a * (mu @ a) / (a @ a)
-        sway = abs(z @ a) / norm(a)
-        if nu.any():
-            setback = np.minimum(-z @ mu / norm(mu), -z @ nu / norm(nu))
-        length = np.full(len(x), min(norm(a) / r, 2))
-    if s is not None:
-        k = w / factor / max(w / factor)
-        lengths = k * norm(y * s, axis=1)
-        lead = k * ((y * s) @ (mu * s)) - max(0, (a * s) @ (mu * s))
-        winning = np.clip(ratio(lead, np.maximum(lengths, mid(lengths)) * norm(mu * s)), -1, 1)
-    return np.column_stack([sway, setback, winning, length])
-
-
-def excess(account, own, shared, f, d):
-    room = hi(f + 1, account) - lo(f, account) + own + CHANCE / math.sqrt(d)
-    b = np.maximum(0, account - hi(f + 1, account) - room)
-    if b.sum() <= shared:
-        return np.ones(len(b))
-    return 1 + b / b.max() * (b.sum() - shared) / (room + shared)
+def lowered(p, b, f):
+    """π."""
+    factor = 2 ** (-(b // 4) / 8)
+    if (factor == 1).all():
+        return p
+    cap, beyond = (p * factor).min(), 1
+    for _ in range(60):
+        middle = (cap + beyond) / 2
+        if heaviest_share(np.minimum(p * factor, middle), f) <= f / (2 * f + 1):
+            cap = middle
+        else:
+            beyond = middle
+    return unit(np.minimum(p * factor, cap))
 
 
 class Growth:
@@ -264,68 +231,93 @@ class Growth:
 
     def capped(self, x, theta, f, last):
         lengths = norm(x, axis=1)
-        length = hi(f + 1, lengths)
+        length = lo(max(f + 1, len(x) - f - 1), lengths)
         if length == 0:
             return x
-        size = math.sqrt(theta @ theta + SMALL_WEIGHTS * math.sqrt(len(theta)))
+        size = math.sqrt(theta @ theta + K.SMALL_WEIGHTS * math.sqrt(len(theta)))
         spread = hi(f + 1, distances(x)).min()
         self.S *= size / self.J if self.J else 1
-        self.J = size if JUMP * spread < length else 0
+        self.J = size if K.JUMP * spread < length else 0
         if self.J:
             return x
         self.k += 1
         self.S += (size - self.S) / self.k
-        cap = GROWTH_ROOM * max(self.M, length * min(1, self.S / size) ** 4)
+        cap = K.GROWTH_ROOM * max(self.M, length * min(1, self.S / size) ** 4)
         self.L += (min(length, cap) - self.L) / self.k
         self.M = max(self.M, self.L)
-        return x if last else x * cut(lengths, cap)[:, None]
+        return x * cut(lengths, max(cap, K.JUMP * length) if last else cap)[:, None]
 
 
 class Judge:
-    """The account of work, with whole vectors in place of sketches."""
+    """The judge of member `me`, for a model whose matrices are so small that a fold leaves them as they are."""
 
-    def __init__(self, n, d, f):
-        self.f, self.c = f, 0
-        self.R, self.G = np.zeros(WINDOWS), np.zeros((WINDOWS, d))
-        self.P, self.A = np.zeros((WINDOWS, n, d)), np.zeros((WINDOWS, n))
-        self.excesses = np.zeros((n, WINDOWS))
+    def __init__(self, me, n, shapes, f):
+        self.me, self.f, self.shapes = me, f, [*map(matrix_shape, shapes)]
+        assert all(rows <= K.ROWS and columns <= K.COLUMNS for rows, columns in self.shapes)
+        self.t = self.c = self.G = self.R = self.A = self.last = 0
+        self.ti, self.L, self.S = np.zeros((3, n))
+        self.P = np.zeros((n, sum(map(math.prod, self.shapes))))
+        self.C = [np.zeros((columns, columns)) for _, columns in self.shapes]
+        self.axes = [(np.eye(columns), np.ones(columns)) for _, columns in self.shapes]
+        self.factors = np.ones((4, n))
 
-    def observe(self, members, x, w, p, lowered, size):
-        """Without the norm of the sizes, `size` is None."""
-        f, (q, d), g = self.f, x.shape, w @ x
-        s, lead = (1, LEAD) if size is None else (np.sqrt(1 + size), SIZED_LEAD)
-        k, o = w / lowered, (q - 1) * p / (1 - p)
-        z = np.zeros_like(self.P[0])
-        z[members] = s * (x - g) * (k / k.max() * o / (q - f))[:, None]
-        lead = np.minimum(LEAD_MAX, np.maximum(1, o) * lead)
+    def matrices(self, v):
+        parts = np.split(v, np.cumsum([*map(math.prod, self.shapes)])[:-1], axis=-1)
+        return [part.reshape(*v.shape[:-1], *shape) for part, shape in zip(parts, self.shapes, strict=True)]
+
+    def products(self, a, b):
+        """⟨Au, Bu⟩ for the axes of all matrices."""
+        triples = zip(self.matrices(a), self.matrices(b), self.axes, strict=True)
+        return np.concatenate([((one @ u) * (other @ u)).sum(axis=-2) for one, other, (u, _) in triples], axis=-1)
+
+    def learn(self, own):
         self.c += 1
-        b = min(WINDOW_MIN, self.c)
-        for j in range(WINDOWS):
-            span = b * (self.c / b) ** (j / (WINDOWS - 1))
-            self.R[j] += (hi(f + 1, norm(z, axis=1)) - self.R[j]) / span
-            self.G[j] += (s * g - self.G[j]) / span
-            self.P[j] += (z - self.P[j]) / span
-            radius, way, pulls = self.R[j], self.G[j], self.P[j]
-            if j == 0:
-                chance = REST_MARGIN / math.sqrt(d) if norm(way) < REST * radius or d < FLAT_LENGTH_MIN else 0
-            self.A[j] += (np.clip(ratio(pulls @ way, norm(way) * radius), -128, 128) - self.A[j]) / (1 + span / 2)
-            work = self.A[j, members]
-            usual = max(0, hi(f + 1, work))
-            e = np.maximum(0, work - usual)
-            limit = usual + SPREAD_ROOM * (f - 1) * (hi(f + 1, work) - lo(f + 1, work))
-            margin = max(MARGIN / span, chance) * hi(f + 1, norm(pulls[members], axis=1))
-            limit = limit + ratio(lead * norm(way) + margin, radius)
-            self.excesses[members, j] = ratio(np.minimum(work, usual) + ratio(e * e.sum(), e.max()), limit)
+        for covariance, change in zip(self.C, self.matrices(own - self.last), strict=True):
+            covariance += (change.T @ change / len(change) - covariance) / min(self.c, K.NOISE_ROUNDS)
+        self.last = own
+        if self.c <= K.RECENT_ROUNDS or self.c % (K.NOISE_ROUNDS // 2) == 0:
+            mean = sum(rows * np.trace(one) for (rows, _), one in zip(self.shapes, self.C, strict=True)) / len(own)
+            self.axes = [
+                (u, lam / (lam + K.RIDGE * (lam.mean() + K.RIDGE * mean)) ** 2 if mean else np.ones(len(u)))
+                for lam, u in map(np.linalg.eigh, self.C)
+            ]
 
-    def opinions(self):
-        steps = np.rint((self.excesses.max(axis=1) - 1) / OPINION_STEP)
-        return (np.clip(steps, 0, 255) * (self.c >= WINDOW_MIN)).astype(np.uint8)
+    def observe(self, members, x, w, pi, s):
+        """In a round without sizes, s is None."""
+        f, q, i = self.f, len(x), members
+        x = x if s is None else x * np.sqrt(1 + s)
+        g, k = w @ x, w / pi
+        z = (x - g) * (k / k.max())[:, None]
+        self.t += 1
+        self.ti[i] += 1
+        self.G += (g - self.G) / self.t
+        self.P[i] += (z - self.P[i]) / self.ti[i, None]
+        self.R += (mid(norm(z, axis=1)) - self.R) / self.t
+        if self.me in members:
+            self.learn(g + z[members.index(self.me)])
+
+        recent = np.minimum(self.ti[i], K.RECENT_ROUNDS)
+        lengths = np.sqrt(self.products(z, z) @ np.concatenate([weights for _, weights in self.axes]))
+        gamma = group_pull(lengths, z, f)
+        self.L[i] += (np.minimum(gamma**2 / mid(gamma) ** 2, 2 ** (63 / 4)) - self.L[i]) / recent
+        work, way = self.products(self.P[i], self.G), self.products(self.G, self.G)
+        gains, whole, drift = (group_pull(norm(v, axis=1), self.P[i], f) for v in (work.clip(0), work, self.P[i]))
+        r = hi(f + 1, norm(z, axis=1))
+        if r * norm(g) > 0:
+            self.S[i] += (np.minimum(1, abs(z @ g) / (r * norm(g))) - self.S[i]) / recent
+            self.A += (min(1, norm(g) / r) - self.A) / min(self.t, K.RECENT_ROUNDS)
+        self.factors[:, i] = [
+            cut(np.sqrt(self.L[i]), K.JUDGE_ROOM),
+            cut(gains, K.JUDGE_ROOM * mid(whole) + K.LEAD * q * norm(way)) ** 2,
+            cut(self.S[i], K.JUDGE_ROOM * hi(f + 1, self.S[i]) + self.A),
+            cut(drift, np.maximum(K.JUDGE_ROOM * mid(drift), K.HEAD_START * self.R / self.ti[i])),
+        ]
 
 
 class Network:
     """The common state. The argument `momentum` is that of the sites; the attribute is the outer momentum m.
 
-    One judge serves all honest members. `shortened` are the members whose latest update was capped.
+    The first n − f members are `judges`. `shortened` are the members whose latest update was capped.
     """
 
     def __init__(self, model, shapes, n, f, rounds, local_steps=10, momentum=0.9):
@@ -333,15 +325,12 @@ class Network:
         self.momentum = np.zeros_like(self.model)
         self.tensors, self.f, self.rounds = list(layout(shapes)), f, rounds
         self.beta, self.eta = (0.95, 0.7) if local_steps >= 5 else (0, 1)
-        self.reach = MOMENTUM_REACH * min(1, local_steps * (1 - momentum))
-        self.standing, self.accounts, self.p = {}, {}, {}
-        self.growth, self.judge, self.shortened = Growth(), Judge(n, len(self.model), f), set()
+        self.reach = K.MOMENTUM_REACH * min(1, local_steps * (1 - momentum))
+        self.p, self.growth, self.shortened = {}, Growth(), set()
+        self.judges = [Judge(me, n, shapes, f) for me in range(n - f)]
 
     def advance(self, t, updates, stated, samples, opinions):
         members = sorted(updates)
-        for i in members:
-            self.standing.setdefault(i, 1.0)
-            self.accounts.setdefault(i, np.zeros(4))
         if len(members) < 2 * self.f + 1:
             self.p = {}
             return
@@ -351,71 +340,40 @@ class Network:
         if self.f:
             x = self.growth.capped(sent, self.model, self.f, t + 1 == self.rounds)
             self.shortened = {i for i, changed in zip(members, (x != sent).any(axis=1), strict=True) if changed}
-            g = self.aggregate(t, members, x, p, stated, opinions)
-            if t + 1 == self.rounds >= ROUNDS_MIN:
-                g = np.clip(g, ROOM * np.minimum(0, lo(self.f + 1, sent)), ROOM * np.maximum(0, hi(self.f + 1, sent)))
+            g = self.aggregate(members, x, p, stated, opinions)
+            if self.rounds >= K.ROUNDS_MIN and (t < K.FIRST_ROUNDS or t + 1 == self.rounds):
+                low, high = np.minimum(0, lo(self.f + 1, sent)), np.maximum(0, hi(self.f + 1, sent))
+                g = np.clip(g, K.SUPPORT_ROOM * low, K.SUPPORT_ROOM * high)
         else:
             g = p @ x
         self.step(t, g, mid(norm(x, axis=1)))
 
-    def aggregate(self, t, members, x, p, stated, opinions):
-        f, (q, d) = self.f, x.shape
-        mu = np.zeros(d) if t in (0, self.rounds - 1) else self.momentum
+    def aggregate(self, members, x, p, stated, opinions):
         b = np.array([stated[i] for i in members])
         medians = mid(np.where(b > 0, b, ONE))
-        norms, s, factor = [], None, np.ones(q)
-        if d >= HEADING_LENGTH_MIN:
-            norms.append((huber_weights(p, 1, x, f) @ x + mu, HEADING_ROOM))
-        if (medians != ONE).any():
-            s = sizes(medians, self.tensors)
-            norms.append((s, SIZES_ROOM))
-        if q > 2 * f + 1:
-            alike = np.full(q, 1 / q)
-            factor = factors(self.standings(members), f)
-            w = robust_weights(alike, factor, x, f, norms)
-            verdict = 1 + OPINION_STEP * hi(f + 1, np.array([*opinions.values()], float))
-            self.remember(members, entries(x, w, factor, mu, s, f), verdict[members])
-            factor = factors(self.standings(members), f)
-        even = p
-        while too_heavy(even * factor, factor, f) and even.max() > even.min():
-            even = np.minimum(even, max(even.max() / RAISE, even.min()))
-        w = robust_weights(even, factor, x, f, norms)
-        self.judge.observe(members, x, w, p, even * factor, s)
+        s = sizes(medians, self.tensors) if (medians != ONE).any() else None
+        pi = lowered(p, mid(np.array([*opinions.values()], int))[members], self.f)
+        w = huber_weights(pi, x, self.f)
+        if s is not None:
+            w = sized_weights(w, pi, x * s, self.f)
+        for judge in self.judges:
+            judge.observe(members, x, w, pi, s)
         return w @ x
-
-    def standings(self, members):
-        return np.array([self.standing[i] for i in members])
-
-    def remember(self, members, new, verdict):
-        decay = np.array([SWAY_DECAY, SETBACK_DECAY, WINNING_DECAY, SWAY_DECAY])
-        accounts = decay * np.array([self.accounts[i] for i in members]) + (1 - decay) * new
-        sway, setback, winning, length = accounts.T
-        winning[:] = np.maximum(0, winning)
-        limits = [
-            (sway, OWN_SWAY * length.max(), SHARED_SWAY),
-            (setback, 0, SHARED_SETBACK),
-            (winning, OWN_WINNING, SHARED_WINNING),
-        ]
-        largest = np.max([excess(*limit, self.f, len(self.model)) for limit in limits], axis=0)
-        old = self.standings(members)
-        bounds = [RECOVERY * old, 1 / largest**4, np.maximum(WORK_FALL * old, 1 / verdict**4)]
-        standing = np.maximum(STANDING_MIN, np.min(bounds, axis=0))
-        self.accounts.update(zip(members, accounts, strict=True))
-        self.standing.update(zip(members, standing, strict=True))
 
     def step(self, t, g, u):
         theta, m = self.model, self.momentum
-        jump = 0 < JUMP * norm(m) < u and norm(g) > max(JUMP * norm(m), u / 2)
+        jump = 0 < K.JUMP * norm(m) < u and norm(g) > max(K.JUMP * norm(m), u / 2)
         if self.beta == 0 or t in (0, self.rounds - 1) or jump:  # With β = 0, the default η is 1.
             self.model, self.momentum = theta + g, np.zeros_like(m)
             return
         m = self.beta * cut(norm(m), self.reach * u) * m + g
-        rate = self.eta * (LAST_RATE + (1 - LAST_RATE) * min(1, 2 * (self.rounds - t) / self.rounds))
+        last = K.JUDGED_LAST_RATE if self.f else K.LAST_RATE
+        rate = self.eta * (last + (1 - last) * min(1, 2 * (self.rounds - t) / self.rounds))
         e = rate * (g + self.beta * m) - g
-        longest = max(norm(g), u * max(1, self.eta / USUAL_RATE))
+        longest = max(norm(g), u * max(1, self.eta / K.USUAL_RATE))
         sigma = 1
         if norm(g + e) > longest:  # The larger root of ‖g + σ·e‖ = longest.
             sigma = (math.sqrt((g @ e) ** 2 + (e @ e) * (longest**2 - norm(g) ** 2)) - g @ e) / (e @ e)
-        pruned, frozen = abs(theta + g) <= ZEROED * abs(theta), g == 0
+        pruned, frozen = abs(theta + g) <= K.ZEROED * abs(theta), g == 0
         self.model = np.select([pruned, frozen], [0, theta], theta + g + sigma * e)
         self.momentum = np.where(pruned | frozen, 0, m)

@@ -18,4 +18,4 @@ def test_stages_know_no_name_of_a_rule():
 
 
 def test_settings_and_defence_agree_on_the_rule_with_a_memory():
-    assert {name for name in RULES if new_accounts(plain_rule(name), 10, ())} == {JUDGED_RULE}
+    assert {name for name in RULES if new_accounts(plain_rule(name), ())} == {JUDGED_RULE}

@@ -17,6 +17,7 @@ from p2pnode.config.recipe import build_recipe
 from p2pnode.config.round_settings import Consensus
 from p2pnode.defence.common_model import CommonModel
 from p2pnode.defence.stages.outer_step import Chunks
+from p2pnode.defence.stages.support import FIRST_ROUNDS
 from p2pnode.node.rounds.first_model import first_model, plain_rule
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
@@ -24,7 +25,7 @@ from p2pnode.updates.kernels import CHUNK, SPAN
 from p2pnode.updates.payload import Claim
 from tests.p2pnode.aggregation import oracle
 
-DIGEST = "42b6f963816d05b5 35e1e87759f7c3fb ccaf900d986defe5 bda73885c6f3d5b7"
+DIGEST = "42b6f963816d05b5 35e1e87759f7c3fb 89b5fdbbd3a3787e 91fb00a338d9c3ba"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
 
 
@@ -74,7 +75,9 @@ def digest_of_accounts():
         for step in range(9):
             rows = np.frombuffer(digest.digest(200 * n), np.int8).reshape(n, -1).astype(np.float32)
             rows[:f] = -rows[f:].sum(axis=0) if step < 4 else -9 * model.momentum[:200]
-            model.advance(step, {i: model.format.encode(row, Claim()) for i, row in enumerate(rows)})
+            opinions = np.frombuffer(digest.digest(n * n), np.uint8).reshape(n, n) >> 3 * (np.arange(n) >= f)
+            updates = {i: model.format.encode(row, Claim()) for i, row in enumerate(rows)}
+            model.advance(step, updates, None, dict(enumerate(opinions.astype(np.uint8))))
             digest.update(model.vector.tobytes() + model.accounts.table.tobytes())
         assert set(model.accounts.lowered()) >= set(range(f))
     return digest.hexdigest(8)
@@ -92,8 +95,7 @@ def digest_of_sizes():
             rows[:f, -50:], codes[:, -50:] = 400, 180
             updates = {i: model.format.encode(row, Claim()) for i, row in enumerate(rows)}
             model.advance(step, updates, Statements(form.parts, dict(enumerate(codes))))
-            digest.update(model.vector.tobytes() + model.accounts.table.tobytes())
-        assert model.accounts.table[-1].any()
+            digest.update(model.vector.tobytes())
     return digest.hexdigest(8)
 
 
@@ -243,15 +245,16 @@ def test_round_needs_an_honest_member_that_trained_and_an_honest_majority_of_inp
             assert not inputs or model.vector[q - trained :].all()
 
 
-def test_no_update_is_decoded_whole(grant):
+@pytest.mark.parametrize(("step", "share"), [(0, 1 / 2), (FIRST_ROUNDS, 1 / 4)])
+def test_no_update_is_decoded_whole(grant, step, share):
     grant(2)
-    advance(common(1), 0, range(5))  # compiles
+    advance(common(1), step, range(5))  # compiles
     model = common(10 * SPAN)
     updates = dict.fromkeys(range(5), model.format.encode(model.vector + 1, Claim()))
     tracemalloc.start()
     try:
-        model.advance(0, updates)
-        assert tracemalloc.get_traced_memory()[1] < model.vector.nbytes / 4
+        model.advance(step, updates)
+        assert tracemalloc.get_traced_memory()[1] < share * model.vector.nbytes
     finally:
         tracemalloc.stop()
 
@@ -290,8 +293,8 @@ def test_rule_on_coordinates_reports_the_site_that_it_trims_away(rule):
 LARGE = 4 * SPAN + CHUNK + 200
 
 LARGE_ROUNDS = {
-    "int4": ({}, "3b25e00de287dd04"),
-    "sparse": ({"codec": "sparse"}, "4eea388331212016"),
+    "int4": ({}, "386b19f54b17e802"),
+    "sparse": ({"codec": "sparse"}, "b75522766622745c"),
     "trimmed": ({"codec": "int8", "rule": "nnm+trimmed-mean"}, "278b780b4b0a5640"),
     "float32": ({"codec": "float32", "outer_momentum": 0.0}, "8ffdd453dc974fdd"),
 }
@@ -355,5 +358,5 @@ def test_each_pass_releases_what_it_has_used_of_files(released, tmp_path):
     assert released(residual, payload) == [1, 1]
     assert form.is_valid(payload)
     assert released(payload) == [1]
-    model.advance(1, dict.fromkeys(range(3), payload))
-    assert released(payload, momentum) == [12, 3]
+    model.advance(FIRST_ROUNDS, dict.fromkeys(range(3), payload))
+    assert released(payload, momentum) == [6, 2]

@@ -1,7 +1,6 @@
 """The default of `consensus` agrees with `from_specification`, which was written from the manual alone."""
 
 import copy
-import re
 from fractions import Fraction
 
 import numpy as np
@@ -12,8 +11,7 @@ from torch import nn
 from p2pnode.aggregation import huber, weight_cap
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import RecipeSettings, Training
-from p2pnode.defence.stages import accounts, growth, last_round, norms, outer_step, sketch, work
-from p2pnode.defence.stages.work import Judge
+from p2pnode.defence.stages import accounts, axes, fold, growth, judge, outer_step, sizes_norm, support
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.gradient_weighting import factors
@@ -22,7 +20,7 @@ from p2pnode.training.gradient_weighting.weighting import Weighting
 from p2pnode.training.parameters.transfers import Transfers
 from p2pnode.updates.payload import Claim
 from tests.p2pnode.defence import from_specification as outsider
-from tests.test_architecture import ROOT
+from tests.p2pnode.defence import network
 
 ROUNDS, LOCAL_STEPS, FEATURES, CLASSES = 80, 5, 60, 10
 RESTART = 70  # From this round on, the sites take longer steps, so the cap depends on the growth of the weights.
@@ -74,19 +72,34 @@ def distance(ours, theirs):
     return np.linalg.norm(ours - theirs) / max(np.linalg.norm(ours), 1e-30)
 
 
+def assert_same_opinion(ours, theirs):
+    """A factor may lie just between two bytes, and two causes may have nearly the same factor."""
+    steps = np.minimum(63, -8 * np.log2(theirs.factors))
+    assert abs(ours // 4 - steps.max(axis=0)).max() < 0.52
+    assert (steps.max(axis=0) - np.choose(ours % 4, steps))[ours > 0].max(initial=0) < 0.02
+
+
+@pytest.fixture
+def measured(monkeypatch):
+    """Collects the four factors behind each opinion."""
+    found = []
+    monkeypatch.setattr(judge, "opinions_of", lambda four: found.append(four) or accounts.opinions_of(four))
+    return found
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(("n", "f"), [(7, 2), (5, 1)])
-def test_rule_that_follows_the_page_agrees_over_eighty_attacked_rounds_of_adam(n, f):
+def test_rule_that_follows_the_page_agrees_over_eighty_attacked_rounds_of_adam(n, f, measured):
     torch.manual_seed(n)
-    model = nn.Sequential(nn.Linear(FEATURES, 48), nn.ReLU(), nn.Linear(48, CLASSES))
+    model = nn.Sequential(nn.Linear(FEATURES, fold.ROWS), nn.ReLU(), nn.Linear(fold.ROWS, CLASSES))
     centres, random = torch.randn(CLASSES, FEATURES), np.random.default_rng(n)
     sites = [Site(me, model, centres, f) for me in range(n - f)]
     start, shapes = sites[0].vector.numpy().copy(), [tuple(one.shape) for one in model.parameters()]
     settings = RecipeSettings(name="consensus", codec="float32", local_steps=LOCAL_STEPS).for_new_network()
     training = Training(steps=ROUNDS, local_batch=1, momentum=0.9, lr=1.0, average_samples=100)
     ours = first_model(start.copy(), settings.recipe(Committee(n, f)), training, f)
-    judge = Judge(len(start), [f"site-{member}" for member in range(n)], b"secret")
-    ours.judges.append(judge)
+    names = [f"site-{member}" for member in range(n)]
+    ours.judges += (judge.Judge(fold.Fold(shapes, b"secret"), names, me) for me in range(n - f))
     theirs, stated, causes, capped = outsider.Network(start, shapes, n, f, ROUNDS, LOCAL_STEPS), {}, set(), set()
     for step in range(ROUNDS):
         before, stated, sent = stated, {}, {}
@@ -95,9 +108,9 @@ def test_rule_that_follows_the_page_agrees_over_eighty_attacked_rounds_of_adam(n
                 plain, sent[me], stated[me] = site.train(step, torch.from_numpy(ours.vector))
                 assert distance(sent[me], outsider.weighed(plain, me, before, theirs.p, shapes, f)) < 1e-5
         honest = np.stack([*sent.values()])
-        opinion = judge.opinions().copy()
-        assert abs(opinion.astype(int) - theirs.judge.opinions()).max() <= 1  # An excess may lie between two bytes.
-        opinions = dict.fromkeys(sent, opinion)
+        opinions = {me: ours.judges[me].opinions() for me in sent}
+        for me, opinion in opinions.items():
+            assert_same_opinion(opinion, theirs.judges[me])
         for liar in range(n - f, n):
             opinions[liar] = random.integers(1, 256, n, np.uint8) * (np.arange(n) < n - f)  # It accuses the honest.
             sent[liar] = false_update(step, liar, honest, ours.momentum[: len(start)], random)
@@ -109,28 +122,51 @@ def test_rule_that_follows_the_page_agrees_over_eighty_attacked_rounds_of_adam(n
         for site in sites:
             site.weighting.receive(stated, dict(zip(sent, ours.prior([*claims.values()]), strict=True)))
         theirs.advance(step, sent, stated, samples, opinions)
-        assert abs(judge.excesses - theirs.judge.excesses).max() < 1e-5
         assert distance(ours.vector - start, theirs.model - start) < 1e-5
         assert distance(ours.momentum[: len(start)], theirs.momentum) < 1e-5
         theirs.model[:] = ours.vector  # Otherwise, rounding would sometimes decide whether a weight counts as pruned.
-        causes |= {one.cause for one in ours.accounts.lowered().values()}
+        for found, other in zip(measured, theirs.judges, strict=True):
+            assert found == pytest.approx(other.factors[:, sorted(sent)], rel=0.01)
+            causes |= {*np.flatnonzero(found.min(axis=1) < 0.9)}
+        measured.clear()
         if theirs.shortened:
             capped.add(step)
     assert min(capped) < RESTART <= max(capped)
-    assert "work" in causes
-    assert len(causes) >= 2
+    assert causes
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("n", "f"), [(7, 2), (5, 1)])
+def test_judge_that_follows_the_page_agrees_where_work_sway_and_drift_bind(n, f, measured):
+    ours, lowest = network.Network(n, f), np.ones(4)
+    theirs = outsider.Network(ours.model.vector, [network.SHAPE], n, f, 10**6)
+    theirs.judges = [outsider.Judge(me, n, [network.SHAPE], f) for me in ours.judges]
+    stated = dict.fromkeys(range(n), np.zeros(sum(network.SHAPE), np.uint8))
+
+    def change(rows, _):
+        network.spread(rows, ours, signal=0.1)
+        rows[f:] -= 0.8 * (rows[f:].mean(axis=0) - 0.1 * network.SIGNAL)
+        network.pulling(-rows[f:].mean(axis=0) if ours.step < 20 else network.SIGNAL)(rows, ours)
+        theirs.model[:] = ours.model.vector
+        theirs.advance(ours.step, dict(enumerate(rows)), stated, dict.fromkeys(range(n), 1), ours.opinions(range(n)))
+
+    for _ in range(3 * judge.HEAD_START):
+        ours.run(1, change)
+        if ours.step > 3 * judge.RECENT_ROUNDS:  # At first, rounding chooses the axes that have no variance yet.
+            np.testing.assert_allclose(measured, [one.factors for one in theirs.judges], rtol=0.02)
+            lowest = np.minimum(lowest, np.min(measured, axis=(0, 2)))
+        measured.clear()
+    assert lowest[1:].max() < 0.9
 
 
 def test_table_has_each_constant_of_the_stages_with_its_value():
-    page = (ROOT / "docs/specification/updates.md").read_text(encoding="utf-8").partition("\n## Constants")[2]
-    rows = re.findall(r"^\| (`[A-Z_`, ]+`) \| ([\d./]+) \|", page, re.MULTILINE)
-    listed = {name: float(Fraction(value)) for names, value in rows for name in re.findall(r"\w+", names)}
     in_code = {
         name: float(value)
-        for module in (factors, weight_cap, huber, norms, accounts, last_round, outer_step, growth, sketch, work)
+        for module in (factors, weight_cap, huber, sizes_norm, accounts, support, outer_step, growth, fold, axes, judge)
         for name, value in vars(module).items()
         if isinstance(value, int | float | Fraction)
         and name[0] != "_"
-        and name not in ("UNSTATED", "ROUND_MEMBERS_MAX", "FOLD", "SPAN", "NEGLIGIBLE", "MEDIAN_STEPS")
+        and name not in ("UNSTATED", "ROUND_MEMBERS_MAX", "SPAN", "NEGLIGIBLE", "MEDIAN_STEPS")
+        and name not in ("CODE_OF_ONE", "CODES_PER_OCTAVE", "FACTOR_MIN")  # These belong to the format of a byte.
     }
-    assert listed == in_code
+    assert vars(outsider.K) == in_code

@@ -1,4 +1,4 @@
-"""Attackers that know the account of work, in the harness."""
+"""Attackers that know the judges, in the harness."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -11,30 +11,29 @@ import torch
 from benchmarks.quality.lockstep import attacked_model
 from benchmarks.quality.long_workloads import long_adam
 from benchmarks.quality.workloads import SGD
-from p2pnode.defence.stages.accounts import Accounts
 from p2pnode.protocols.header import Slot
-from p2pnode.testbed.attacks.aiming import aimed
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.aiming.aims import Aim
-from p2pnode.testbed.attacks.aiming.insider import Insider
+from p2pnode.testbed.attacks.aiming.insider import Insider, StepInsider
 from p2pnode.testbed.harness.averaging import Averaging
 from tests.raising import raises
 
 
 @pytest.fixture
 def watched(monkeypatch):
-    """Returns, for each round of an attack: its exact account, its distance, and the lowest honest factor."""
+    """Returns for each round the attacker's account (or its factor), its distance, and the lowest honest factor."""
     attack, seen = Aimed.__call__, []
 
     def watching(self, context):
         insider, false, mean = context.insider, attack(self, context), context.honest.mean(0)
         assert insider.opinions[4].tolist() == [255] * 4 + [0]
-        seen.append((insider.judge.excesses[4].max(), float((false - mean).norm()), insider.lowest_honest_factor))
+        own = insider.judge.excesses[4].max() if isinstance(insider, StepInsider) else insider.own_factor
+        seen.append((own, float((false - mean).norm()), insider.lowest_honest_factor))
         return false
 
-    def run(name, rounds):
+    def run(name, rounds, recipe="consensus"):
         work = replace(long_adam(Path(), 0), optimizer=SGD, lr=0.01, steps=10 * rounds)
-        attacked_model(work, 0, 1, [name], weighs=True, own={})
+        attacked_model(work, 0, 1, [name], weighs=recipe == "consensus", own={}, recipe=recipe)
         return np.array(seen).T
 
     monkeypatch.setattr(Aimed, "__call__", watching)
@@ -44,17 +43,17 @@ def watched(monkeypatch):
 @pytest.mark.long
 @pytest.mark.parametrize(("steer", "share"), [("weaken", 0.5), ("turn", 0.9), ("both", 0.7)])
 def test_attacker_holds_its_account_at_the_chosen_share(watched, steer, share):
-    accounts, distances, _ = watched(f"aimed=constant=1+reach=4+share={share}+steer={steer}", 100)
+    accounts, distances, _ = watched(f"aimed=constant=1+reach=4+share={share}+steer={steer}", 100, "trimmed")
     assert accounts[50:].mean() == pytest.approx(share, abs=0.3)
     assert distances.min() > 0
 
 
 @pytest.mark.parametrize("limit", [0.2, 2])
-def test_attacker_adapts_its_reach_until_it_keeps_its_share_of_the_weight(monkeypatch, limit):
+def test_attacker_adapts_its_reach_until_it_keeps_its_share_of_the_weight(limit):
     attack, honest, reach = Aimed(Aim.parse("constant=1+reach=9+share=0.8+steer=adapt")), torch.eye(2), 0.0
-    monkeypatch.setattr(aimed, "_own_factor", lambda _: limit / max(reach, limit))
+    insider = Insider(lambda: np.array([1, 1, limit / max(reach, limit)]), 3, [2])
     for step in range(100):
-        context = SimpleNamespace(honest=honest, slot=Slot(step), move_to=lambda to: to, steps=100, insider=object())
+        context = SimpleNamespace(honest=honest, slot=Slot(step), move_to=lambda to: to, steps=100, insider=insider)
         reach = float((attack(context) - 0.5).norm() / 0.5**0.5)
     assert reach == pytest.approx(limit / 0.8, rel=0.01)
 
@@ -67,7 +66,7 @@ def test_attacker_that_adapts_holds_back_in_a_real_rule(watched):
 
 @pytest.mark.long
 def test_attacker_that_does_not_steer_exceeds_its_limit(watched):
-    assert watched("aimed=constant=1+reach=4", 60)[0].max() > 1.3
+    assert watched("aimed=constant=1+reach=4", 60, "trimmed")[0].max() > 1.3
 
 
 def test_bursts_and_baits_have_their_lengths(watched):
@@ -91,9 +90,8 @@ def test_rival_stays_the_site_that_was_the_farthest_in_the_first_rounds():
 
 
 def test_colluders_may_exceed_their_limit_while_an_honest_standing_is_lower():
-    accounts = Accounts(10)
-    accounts.table[3, :5] = 0, 1 - 1 / 16, 0, 0, 0.99
-    assert Insider(accounts, None, 5, [4]).free_excess == 2
+    node = SimpleNamespace(judges=[SimpleNamespace(standings=np.array([1, 1 / 16, 1, 1, 0.01]))])
+    assert StepInsider(node, 5, [4]).free_excess == 2
 
 
 @pytest.mark.long

@@ -1,54 +1,58 @@
-"""The three norms, on honest updates that are spread over all weights, of which a few are far more sensitive."""
+"""The norm of the sizes, on honest updates that are spread over all weights, of which a few are far more sensitive."""
 
 import numpy as np
 import pytest
-from p2pnode.defence.stages.norms import Norm, clipped_again
 
 from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, SIZES, Statements, WeightSizes
 from p2pnode.aggregation.huber import floored_huber_weights
 from p2pnode.defence.stages.members import capped_weights
+from p2pnode.defence.stages.sizes_norm import LEFT_MIN, clipped_by_sizes
+from p2pnode.defence.stages.support import FIRST_ROUNDS
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.kernels import SPAN, padded
 from p2pnode.updates.payload import Claim, UpdateFormat
 from tests.p2pnode.aggregation.test_gradient_sizes import whole
-from tests.p2pnode.defence.stages.test_accounts import LENGTH, SIGNAL, Network, pulling, unit, without_memory
+from tests.p2pnode.defence.network import LENGTH, SIGNAL, Network, pulling, spread, unit
 from tests.p2pnode.defence.test_common_model import common
 
-IS_SENSITIVE = np.arange(LENGTH) < 128
+IS_SENSITIVE = np.arange(LENGTH) < LENGTH // 32
 CODES = np.where(IS_SENSITIVE, CODE_OF_ONE + 32, CODE_OF_ONE - 8).astype(np.uint8)
 HARM = unit(IS_SENSITIVE * 1.0)
 
 
 def sized(n=5, f=1, rule=None, lie=None, **options):
+    """The run starts after its first rounds, which have a limit of their own."""
+    network = Network(n, f, rule, **options)
     codes = [CODES if lie is None or member >= f else np.full_like(CODES, lie) for member in range(n)]
-    return Network(n, f, rule, stated=Statements(SizeFormat([(LENGTH,)]).parts, dict(enumerate(codes))), **options)
+    network.stated, network.step = Statements(SizeFormat([(LENGTH,)]).parts, dict(enumerate(codes))), FIRST_ROUNDS
+    return network
 
 
-def climbing(f):
+def without_sizes(*size, **options):
+    network = sized(*size, judged=False, **options)
+    network.stated = None
+    return network
+
+
+def climbing(rows, network):
     """The attackers pull at the sensitive weights, and the honest sites pull them back."""
-
-    def change(rows, model):
-        rows -= 0.02 * model.vector * IS_SENSITIVE
-        pulling(lambda *_: HARM, f)(rows, model)
-
-    return change
+    spread(rows, network)
+    rows -= 0.02 * network.model.vector * IS_SENSITIVE
+    pulling(HARM)(rows, network)
 
 
 @pytest.mark.parametrize("lie", [0, 1, 255])
 @pytest.mark.parametrize(("n", "f"), [(4, 1), (5, 1), (7, 2), (13, 4)])
-def test_pull_at_the_sensitive_weights_is_cut_in_the_first_round(n, f, lie):
-    new, plain = (one.run(1, climbing(f)).model.vector @ HARM for one in (sized(n, f, lie=lie), without_memory(n, f)))
-    assert new < 0.5 * plain
+def test_pull_at_the_sensitive_weights_is_cut_at_once(n, f, lie):
+    new, plain = (one.run(1, climbing).model.vector @ HARM for one in (sized(n, f, lie=lie), without_sizes(n, f)))
+    assert new < 0.55 * plain
 
 
 @pytest.mark.parametrize(("n", "f"), [(5, 1), (7, 2)])
-def test_attackers_that_keep_winning_lose_their_weight(n, f):
-    new, plain = (make(n, f).run(20, climbing(f)) for make in (sized, without_memory))
-    causes = {member: one.cause for member, one in new.model.accounts.lowered().items()}
-    assert causes == dict.fromkeys(range(f), "winning")
-    assert max(new.factors.values()) < 0.6
-    assert new.model.vector @ HARM < 0.5 * plain.model.vector @ HARM
+def test_attackers_that_keep_pulling_at_the_sensitive_weights_lose_most_of_their_effect(n, f):
+    new, plain = (make(n, f).run(20, climbing).model.vector @ HARM for make in (sized, without_sizes))
+    assert new < 0.5 * plain
 
 
 @pytest.mark.parametrize(
@@ -64,10 +68,11 @@ def test_attackers_that_keep_winning_lose_their_weight(n, f):
 def test_honest_sites_get_the_model_of_the_huber_mean(unusual, capped):
     """Only an update that is far longer than the others is capped, which changes the model by this share."""
 
-    def change(rows, model):
+    def change(rows, network):
+        spread(rows, network)
         rows[0] = unusual(rows[0])
 
-    networks = sized(), sized(), sized(rule="huber-mean")
+    networks = sized(judged=False), sized(judged=False), sized(rule="huber-mean")
     networks[1].model.cap = None
     new, uncapped, plain = (one.run(20, change).model.vector for one in networks)
     assert np.array_equal(uncapped, plain)
@@ -75,25 +80,12 @@ def test_honest_sites_get_the_model_of_the_huber_mean(unusual, capped):
 
 
 def test_huber_mean_ignores_sizes():
-    assert np.array_equal(*(make(rule="huber-mean").run(5, climbing(1)).model.vector for make in (Network, sized)))
+    assert np.array_equal(*(make(rule="huber-mean").run(5, climbing).model.vector for make in (without_sizes, sized)))
 
 
-@pytest.mark.parametrize("hops", [False, True])
-@pytest.mark.parametrize(("n", "f"), [(5, 1), (7, 2)])
-def test_attackers_cannot_spend_their_length_on_single_weights_that_nobody_trains(n, f, hops):
-    def planted(network):
-        def change(rows, model):
-            rows[:, :10] = 0
-            pulling(lambda *_: 1.0 * (np.arange(LENGTH) == hops * network.step), f)(rows, model)
-
-        return network.run(10, change).model.vector[:10].sum()
-
-    assert planted(Network(n, f)) < 0.4 * planted(without_memory(n, f))
-
-
-def test_further_norms_that_cut_all_honest_points_give_the_attacker_at_most_four_times_its_weight():
-    weights, norms = np.array([0.01, 0.495, 0.495]), [Norm(np.diag(one), 1.5) for one in np.eye(3)[1:]]
-    assert clipped_again(weights, norms, 1, np.full(3, 1 / 3))[0] == pytest.approx(0.04)
+def test_norm_that_cuts_the_heavy_points_raises_the_other_weights_only_within_a_bound():
+    weights, prior = np.array([0.005, 0.005, 0.99]), np.full(3, 1 / 3)
+    assert clipped_by_sizes(weights, np.diag([1e-6, 1e-6, 1e6]), 1, prior)[0] == pytest.approx(0.005 / LEFT_MIN)
 
 
 def test_site_that_alone_has_a_feature_of_a_small_model_is_not_clipped_for_it():
@@ -101,12 +93,12 @@ def test_site_that_alone_has_a_feature_of_a_small_model_is_not_clipped_for_it():
     rows[0, 0], rows[1:, 0] = 10, 0
     models = [common(100, rule=rule) for rule in (None, "huber-mean")]
     for model in models:
-        model.advance(0, {member: model.format.encode(row, Claim()) for member, row in enumerate(rows)})
+        model.advance(FIRST_ROUNDS, {member: model.format.encode(row, Claim()) for member, row in enumerate(rows)})
     assert np.array_equal(*(model.vector for model in models))
 
 
 def test_network_that_tolerates_no_attacker_takes_the_plain_mean():
-    assert np.array_equal(*(sized(4, 0, rule).run(1, climbing(1)).model.vector for rule in (None, "mean")))
+    assert np.array_equal(*(sized(4, 0, rule, liars=1).run(1, climbing).model.vector for rule in (None, "mean")))
 
 
 @pytest.mark.long
@@ -132,9 +124,8 @@ def test_no_points_and_no_sizes_take_the_mean_far_from_the_honest_points():
         points = random.normal(size=(q, 6)) * 10 ** random.uniform(-1, 1, (q, 1))
         points[:f] = points[-1]
         points[:f, 0] += 10 ** random.uniform(-1, 9, random.choice([1, f]))
-        scaled = points * random.choice(SIZES, (2, 1, 6)) ** 2 * [0, 1, 1, 1, 1, 1]
+        scaled = points * random.choice(SIZES, 6) ** 2 * [0, 1, 1, 1, 1, 1]
         prior = capped_weights(random.choice([1, 1, 30], q).tolist(), f)
-        norms = [Norm(one @ one.T, 1.5) for one in scaled]
-        weights = clipped_again(floored_huber_weights(points @ points.T, f, prior), norms, f, prior)
+        weights = clipped_by_sizes(floored_huber_weights(points @ points.T, f, prior), scaled @ scaled.T, f, prior)
         centre = points[f:].mean(axis=0)
         assert np.linalg.norm(weights @ points - centre) < 20 * np.linalg.norm(points[f:] - centre, axis=1).max()

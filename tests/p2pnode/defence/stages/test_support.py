@@ -1,6 +1,7 @@
 import numpy as np
 import pytest
 
+from p2pnode.defence.stages.support import FIRST_ROUNDS, ROUNDS_MIN, SUPPORT_ROOM
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.kernels import CHUNK, SPAN
 from p2pnode.updates.payload import Claim
@@ -18,20 +19,30 @@ def moved(rows, step=19, steps=20, codec="float32", start=0, **options):
 
 
 @pytest.mark.parametrize(("codec", "length"), [*((codec, LENGTH) for codec in CODECS), ("float32", SPAN + 9)])
-def test_no_weight_ends_beyond_twice_the_honest_moves(codec, length):
+@pytest.mark.parametrize("step", [0, 19])
+def test_no_weight_moves_beyond_the_room_of_the_honest_moves(codec, length, step):
     rows = np.random.default_rng(0).normal(size=(5, length))
     rows[:4, -1000:], rows[:2, -500:], rows[4, -1000:] = 0, -0.1, 2
-    vector, decoded = moved(rows, codec=codec)
-    assert (vector <= 2 * decoded[:4].max(axis=0, initial=0)).all()
-    assert (vector >= 2 * decoded[:4].min(axis=0, initial=0)).all()
+    vector, decoded = moved(rows, step, codec=codec)
+    assert (vector <= SUPPORT_ROOM * decoded[:4].max(axis=0, initial=0)).all()
+    assert (vector >= SUPPORT_ROOM * decoded[:4].min(axis=0, initial=0)).all()
 
 
-@pytest.mark.parametrize("other", [{"step": 18}, {"step": 8, "steps": 9}, {"rule": "huber-mean"}])
-def test_rows_of_one_site_learn_in_earlier_rounds_in_short_runs_and_under_another_rule(other):
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"step": FIRST_ROUNDS},
+        {"step": 18},
+        {"step": 0, "steps": ROUNDS_MIN - 1},
+        {"step": ROUNDS_MIN - 2, "steps": ROUNDS_MIN - 1},
+        {"rule": "huber-mean"},
+    ],
+)
+def test_rows_of_one_site_learn_between_the_ends_in_short_runs_and_under_another_rule(other):
     rows = np.random.default_rng(0).normal(size=(5, LENGTH))
     rows[1:, :100] = 0
     assert moved(rows, **other)[0][:100].all()
-    assert not moved(rows)[0][:100].any()
+    assert not any(moved(rows, step)[0][:100].any() for step in (0, FIRST_ROUNDS - 1, 19))
 
 
 def test_sites_that_agree_keep_their_mean():
