@@ -17,7 +17,7 @@ from p2pnode.aggregation.rules.coordinate import (
 EPS = torch.finfo(torch.float32).eps
 
 # Few distinct values make ties. The others range from denormals to 1e30, where a careless sum overflows.
-SPECIAL = st.sampled_from([0.0, -0.0, 1.0, -1.0, 1e-45, -1e-45, 1e-39, 1e30, -1e30])
+SPECIAL = st.sampled_from(np.float32([0.0, -0.0, 1.0, -1.0, 1e-45, -1e-45, 1e-39, 1e30, -1e30]).tolist())
 VALUES = st.one_of(SPECIAL, st.floats(-(2.0**100), 2.0**100, width=32))
 
 

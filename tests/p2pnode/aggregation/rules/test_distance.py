@@ -8,7 +8,9 @@ from hypothesis.extra.numpy import arrays
 from p2pnode.aggregation.rules import coordinate
 from p2pnode.aggregation.rules.distance import pairwise_squared_distances, squared_distances, squared_norms
 
-VALUES = st.one_of(st.sampled_from([0.0, 1.0, -1.0, 1e-45, 1e30, -1e30]), st.floats(-1e6, 1e6, width=32))
+VALUES = st.one_of(
+    st.sampled_from(np.float32([0.0, 1.0, -1.0, 1e-45, 1e30, -1e30]).tolist()), st.floats(-1e6, 1e6, width=32)
+)
 SHAPES = st.tuples(st.integers(1, 12), st.integers(1, 4))
 
 

@@ -18,7 +18,9 @@ from p2pnode.aggregation.rules.subset import tightest
 from tests.raising import raises
 
 EPS = torch.finfo(torch.float32).eps
-VALUES = st.one_of(st.sampled_from([0.0, 1.0, -1.0, 1e-45, 1e18, -1e18]), st.floats(-1e6, 1e6, width=32))
+VALUES = st.one_of(
+    st.sampled_from(np.float32([0.0, 1.0, -1.0, 1e-45, 1e18, -1e18]).tolist()), st.floats(-1e6, 1e6, width=32)
+)
 SCALES = [(1.0, 0.0), (2.0**60, 0.0), (2.0**-149, 0.0), (0.125, 1e6), (0.0625, -1e6)]
 
 
