@@ -9,8 +9,8 @@
 # A relay needs no torch:
 #   docker build --target relay -t p2pnode-relay .
 
-# Another Debian will do, if it has `python`, `pip` and libstdc++.
-ARG BASE=python:3.11-slim-bookworm
+# Another Debian will do, if it has libstdc++, and `python` and `pip` of this version in /usr/local/bin.
+ARG BASE=python:3.14-slim-bookworm
 
 FROM $BASE AS environment
 ENV PIP_NO_CACHE_DIR=1 PIP_PYTHON=/opt/p2pnode/bin/python
@@ -30,9 +30,9 @@ ENTRYPOINT ["p2pnode"]
 FROM environment AS build-relay
 ARG PIP_EXTRA_INDEX_URL=
 COPY deploy/relay/requirements.txt deploy/relay/
-# It needs neither the libraries' tests nor zstandard's backend for PyPy.
+# It needs none of the libraries' tests.
 RUN pip install --no-compile -r deploy/relay/requirements.txt \
-    && find /opt/p2pnode/lib \( -type d -name tests -o -path '*/zstandard/_cffi.*' \) -prune -exec rm -r {} +
+    && find /opt/p2pnode/lib -type d -name tests -prune -exec rm -r {} +
 COPY pyproject.toml setup.py README.md LICENSE ./
 COPY protocols protocols
 COPY p2pnode p2pnode

@@ -165,7 +165,7 @@ def test_services_of_the_relay_keep_its_url_and_log_no_token():
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_dockerfile_trims_every_build_of_torch_to_what_a_node_needs(tmp_path, layout):
-    folder = tmp_path / "lib/python3.11/site-packages/torch"
+    folder = tmp_path / "lib/python3.14/site-packages/torch"
     for name in LAYOUTS[layout]:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).touch()

@@ -1,8 +1,10 @@
 """`scripts/venv` makes the environment, and reports what is missing with a remedy."""
 
 import os
+import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -17,7 +19,7 @@ PYTHON = """#!/usr/bin/env bash
 echo "$*" >> "$CALLS"
 case "$*" in
   *"import p2pnode"*) [ "${LACKS:-}" != library ] ;;
-  -c*) [ "${AGE:-new}" = new ] ;;
+  -c*) [ "${AGE:-new}" = new ] && ! [ -e "$0.old" ] && echo "$0" ;;
   --version) echo Python 3.9.2 ;;
   "-m venv"*) mkdir -p .venv/bin && cp "$0" .venv/bin/python && [ "${LACKS:-}" != venv ] && touch .venv/pip ;;
   "-m pip --version") [ -e .venv/pip ] ;;
@@ -32,7 +34,7 @@ class Project:
     def __init__(self, folder):
         self.folder = folder / "a project"
         (self.folder / "scripts").mkdir(parents=True)
-        for name in ("scripts/venv", "pyproject.toml", "constraints.txt"):
+        for name in ("scripts/venv", "scripts/python", ".python-version", "pyproject.toml", "constraints.txt"):
             shutil.copy(ROOT / name, self.folder / name)
         self.python = folder / "python"
         self.python.write_text(PYTHON)
@@ -57,7 +59,7 @@ def project(tmp_path):
 @pytest.mark.parametrize(
     ("settings", "code", "message", "new_environment"),
     [
-        ({"AGE": "old"}, 2, "needs Python 3.11 or later; {python} is Python 3.9.2. Remedy:", True),
+        ({"AGE": "old"}, 2, "need Python 3.14, and {python} is Python 3.9.2. Remedy:", True),
         ({"PYTHON": "nosuchpython"}, 2, "there is no nosuchpython. Remedy:", True),
         ({"LACKS": "venv"}, 2, "no environment to install into: see above. Remedy:", True),
         ({"LACKS": "network"}, 1, "p2pnode is not installed: see above. Remedy:", False),
@@ -72,6 +74,37 @@ def test_failure_is_reported_with_a_remedy_and_the_next_run_recovers(project, se
     assert ended == 0
     assert ("-m venv" in calls) == new_environment
     assert "-m pip install" in calls
+
+
+def test_environment_of_another_python_is_replaced(project):
+    project.venv()
+    (project.folder / ".venv/bin/python.old").touch()
+    (project.folder / ".python-version").write_text("3.99\n")
+    assert "-m venv --clear" in project.venv()[2]
+
+
+@pytest.mark.parametrize("name", ["python3", "python{version}"])
+@pytest.mark.parametrize("fits", [True, False])
+def test_python_is_chosen_by_its_version_under_either_name(project, tmp_path, name, fits):
+    version = f"3.{sys.version_info.minor + (not fits)}"
+    (project.folder / ".python-version").write_text(f"{version}\n")
+    (programs := tmp_path / "bin").mkdir()
+    for tool in ("bash", "cat", "dirname"):
+        (programs / tool).symlink_to(shutil.which(tool))
+    (python := programs / name.format(version=version)).symlink_to(sys.executable)
+    if fits and name != "python3":
+        (programs / "python3").symlink_to(shutil.which("true"))  # would be taken if it were asked first
+    command = [project.folder / "scripts/python"]
+    done = subprocess.run(command, env={"PATH": str(programs)}, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == ((0, f"{python}\n") if fits else (2, ""))
+    assert (f"need Python {version}" in done.stderr) != fits
+
+
+def test_files_that_name_a_python_name_that_of_the_scripts():
+    version = (ROOT / ".python-version").read_text().strip()
+    assert f'requires-python = ">={version}"' in (ROOT / "pyproject.toml").read_text()
+    for name in ("Dockerfile", ".github/workflows/test.yml", "README.md", "docs/start/install.md"):
+        assert set(re.findall(r"(?i)python[: ]?(3\.\d+)", (ROOT / name).read_text())) == {version}
 
 
 def test_library_that_the_system_lacks_is_reported_once(project):

@@ -30,7 +30,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: scripts/test
@@ -42,7 +42,7 @@ jobs:
     timeout-minutes: 180
     # .ci/run installs Debian's packages, and its tests make namespaces, mounts and containers as root.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init
       # Podman, the Docker Engines and the tests of large vectors need a file system that is no overlay.
       volumes:
@@ -58,5 +58,5 @@ jobs:
         with:
           init-shell: none
       # With a .venv in place, pip installs the libraries, and takes torch from the index above.
-      - run: python3 -m venv .venv
+      - run: '"$(scripts/python)" -m venv .venv'
       - run: .ci/run --all

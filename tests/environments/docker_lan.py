@@ -153,6 +153,6 @@ def lan(addresses, packages, with_gpu):
         base = os.environ["BASE_IMAGE"]
         run_tool(["podman", "save", "--quiet", f"--output={root / 'base.tar'}", base])
         first.as_root("docker", "load", f"--input={root / 'base.tar'}")
-        build = [*first.user, "docker", "build", "--quiet", "--tag=python:3.11-slim-bookworm", "-"]
+        build = [*first.user, "docker", "build", "--quiet", "--tag=python:3.14-slim-bookworm", "-"]
         first.as_root(*build, input=BASE.format(base))
         yield machines
