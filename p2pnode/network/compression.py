@@ -7,9 +7,9 @@ Zstandard frame of its own. So a receiver needs the memory of one piece, and an 
 import struct
 import weakref
 from collections.abc import Iterator
+from compression import zstd
 
 import numpy as np
-import zstandard
 
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import WireVector
@@ -22,6 +22,9 @@ FRAME_BYTES_MAX = PIECE_BYTES + 1024
 """Bytes that cannot be compressed grow a little."""
 
 _LENGTH = struct.Struct(">I")
+_MAGIC = bytes.fromhex("28b52ffd")
+"""A frame of RFC 8878 begins so. Some builds of the library would also read the formats of its early releases."""
+
 _LEVEL = 1
 _SAMPLES, _SAMPLE_BYTES = 32, 256
 _WORTHWHILE = 0.8
@@ -35,7 +38,7 @@ class Compressor:
     """Compresses the vectors of one channel."""
 
     def __init__(self) -> None:
-        self._zstd = zstandard.ZstdCompressor(level=_LEVEL)
+        self._zstd = zstd.ZstdCompressor(level=_LEVEL)
 
     def pays(self, vector: WireVector) -> bool:
         """Whether this is an encoded update, and an even sample of it shrinks enough."""
@@ -45,7 +48,7 @@ class Compressor:
         if id(vector) in _SHARED:  # Another channel has decided that already.
             return True
         sample = vector[: _SAMPLES * stride].reshape(_SAMPLES, stride)[:, :_SAMPLE_BYTES].tobytes()
-        return len(self._zstd.compress(sample)) <= _WORTHWHILE * len(sample)
+        return len(self._zstd.compress(sample, self._zstd.FLUSH_FRAME)) <= _WORTHWHILE * len(sample)
 
     def frames(self, vector: WireVector, offset: int) -> Iterator[bytes]:
         """The frames of an update from this byte on. A node's own is compressed once for all its peers."""
@@ -63,7 +66,7 @@ class Compressor:
 
     def frame(self, piece: memoryview) -> bytes:
         """A piece as it is sent: compressed, behind its length."""
-        frame = self._zstd.compress(piece)
+        frame = self._zstd.compress(piece, self._zstd.FLUSH_FRAME)
         return _LENGTH.pack(len(frame)) + frame
 
 
@@ -71,7 +74,6 @@ class Frames:
     """Receives the frames of one vector."""
 
     def __init__(self) -> None:
-        self._zstd = zstandard.ZstdDecompressor(max_window_size=PIECE_BYTES)
         self._length = bytearray(_LENGTH.size)
         self._frame = bytearray()
         self.free = memoryview(self._length)
@@ -102,9 +104,14 @@ class Frames:
         Raises:
             Malformed: unless it is exactly one frame that states and has `nbytes` bytes.
         """
+        decompressor = zstd.ZstdDecompressor()
         try:
-            if zstandard.frame_content_size(self._frame) == nbytes:  # the library allocates what a frame states
-                return self._zstd.decompress(self._frame, allow_extra_data=False)
-        except zstandard.ZstdError as error:
+            # The library allocates what a frame states, and fails if the frame has another size.
+            if not self._frame.startswith(_MAGIC) or zstd.get_frame_info(self._frame).decompressed_size != nbytes:
+                raise Malformed(f"a compressed piece that does not state its {nbytes} bytes")
+            piece = decompressor.decompress(self._frame, nbytes + 1)
+        except zstd.ZstdError as error:
             raise Malformed(f"a compressed piece that is no Zstandard frame: {error}") from None
-        raise Malformed(f"a compressed piece that does not state its {nbytes} bytes")
+        if len(piece) != nbytes or not decompressor.eof or decompressor.unused_data:
+            raise Malformed("a compressed piece that is not exactly one Zstandard frame")
+        return piece

@@ -3,17 +3,17 @@
 import asyncio
 import struct
 import tracemalloc
+from compression import zstd
 
 import numpy as np
 import pytest
-import zstandard
 
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.errors import Malformed
 from p2pnode.network.buffer_pool import RECYCLED_BYTES_MIN, BufferPool
 from p2pnode.network.channels import IncomingVector, VectorChannel
-from p2pnode.network.compression import _SHARED, FRAME_BYTES_MAX, PIECE_BYTES, Compressor
+from p2pnode.network.compression import _SHARED, FRAME_BYTES_MAX, PIECE_BYTES, Compressor, Frames
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
@@ -112,18 +112,32 @@ def test_interrupted_vector_continues_in_either_form(first, then):
     assert receive(channel_of(partials=partials), sent(vector, offset=offset, compression=then)) == [vector.tobytes()]
 
 
-PIECE = zstandard.compress(bytes(PIECE_BYTES))
+PIECE = zstd.compress(bytes(PIECE_BYTES))
+HEAD = struct.pack("<IBI", 0xFD2FB528, 0xA0, PIECE_BYTES)
+ZEROS, LAST = struct.pack("<I", PIECE_BYTES << 3 | 2), b"\x01\0\0"  # a block of repeated bytes, and an empty last one
 WRONG = {
     "empty": framed(b""),
     "too long": struct.pack(">I", FRAME_BYTES_MAX + 1),
     "no frame": framed(b"no frame"),
     "cut": framed(PIECE[:-1]),
     "two frames": framed(PIECE + PIECE),
-    "short": framed(zstandard.compress(bytes(PIECE_BYTES - 1))),
-    "bomb": framed(zstandard.compress(bytes(2**24))),
-    "no size": framed(zstandard.ZstdCompressor(write_content_size=False).compress(bytes(PIECE_BYTES))),
+    "short": framed(zstd.compress(bytes(PIECE_BYTES - 1))),
+    "bomb": framed(zstd.compress(bytes(2**24))),
+    "bomb that states the right size": framed(HEAD + ZEROS * 1000 + LAST),
+    "less than it states": framed(HEAD + LAST),
+    "no end": framed(HEAD + ZEROS),
+    "no size": framed(zstd.compress(bytes(PIECE_BYTES), options={zstd.CompressionParameter.content_size_flag: 0})),
     "skippable": framed(struct.pack("<II", 0x184D2A50, PIECE_BYTES) + bytes(PIECE_BYTES)),
 }
+
+
+@pytest.mark.parametrize("head", [HEAD, struct.pack("<IBBI", 0xFD2FB528, 0x80, 13 << 3, PIECE_BYTES)])
+def test_frame_of_another_compressor_is_read_also_with_a_large_window(head):
+    frames, frame = Frames(), head + ZEROS + LAST
+    for part in (struct.pack(">I", len(frame)), frame):
+        frames.free[:] = part
+        frames.advance(len(part))
+    assert frames.expanded(PIECE_BYTES) == bytes(PIECE_BYTES)
 
 
 @pytest.mark.parametrize("name", WRONG)
