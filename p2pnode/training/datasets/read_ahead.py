@@ -5,14 +5,16 @@ batches that the node would read itself, and the node takes over if they fail or
 """
 
 import copy
+import multiprocessing
 import os
 import re
 import signal
+import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, thread, wait
+from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -67,9 +69,6 @@ class _Reader(Dataset[Any]):
         signal.set_wakeup_fd(-1)
         # The worker ignores Ctrl-C, because the node completes its step before it stops.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        # A worker that was forked from a thread of a pool would try to join that thread when it ends, and fail.
-        # Later versions of Python clear this table themselves.
-        getattr(thread, "_threads_queues", {}).clear()
         if self.home is not None:
             _release_files(self.home)
         loader = self.samples.loader
@@ -90,6 +89,16 @@ class _Keys:
 
     def __iter__(self) -> Iterator[tuple[int, list[int]]]:
         return ((t, self.numbers(t).tolist()) for t in range(self.first, self.end))
+
+
+def _start_method() -> str | None:
+    """Returns how the workers start if the user's loader does not say so. None means Python's choice.
+
+    On Linux, Python's default is a fork server. Its workers would run the user's script again, and could not get a
+    data set that has a lambda or comes from a task's file. Any library may have fixed that default, so only `spawn`
+    counts as the script's choice.
+    """
+    return "fork" if sys.platform == "linux" and multiprocessing.get_start_method(allow_none=True) != "spawn" else None
 
 
 class ReadAhead:
@@ -125,7 +134,7 @@ class ReadAhead:
             collate_fn=_shared,
             timeout=given.timeout,
             worker_init_fn=self._reader.start,
-            multiprocessing_context=given.multiprocessing_context,
+            multiprocessing_context=given.multiprocessing_context or _start_method(),
             generator=torch.Generator(),
             prefetch_factor=given.prefetch_factor,
             # The workers are forked only once, before the node has links that they would keep open.
