@@ -27,7 +27,7 @@ def rows_of_sites(plan: NetworkPlan, data: Path) -> list[Samples]:
         else:
             owners = _owners(random, y, sizes, plan.alpha)
         shuffled = (random.permutation(np.flatnonzero(owners == index)) for index in range(len(sizes)))
-        parts = [(x[rows], y[rows]) for rows in shuffled]
+        parts = [(x[rows], y[rows]) for rows in map(torch.from_numpy, shuffled)]
     return [_recorded(plan, site, *rows) for site, rows in zip(plan.sites, parts, strict=True)]
 
 

@@ -143,7 +143,8 @@ def _constraints(table: Table, z: Numbers, outputs: int) -> tuple[Numbers, Numbe
         return rising, rising[:0]
     risings, levels = [z[:0]], [z[:0]]  # An event must not lose against any row that is at risk.
     for site in np.unique(table.sites):
-        own, times, events = (each[table.sites == site] for each in (z, table.rows[:, -2], y > 0))
+        here = table.sites == site
+        own, times, events = z[here], table.rows[here, -2], y[here] > 0
         moments, first = np.unique(times[events], return_index=True)
         leaders, last = own[events][first], np.searchsorted(moments, times, "right") - 1
         behind = leaders[last[last >= 0]] - own[last >= 0]

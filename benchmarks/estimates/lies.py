@@ -141,7 +141,9 @@ def search(study: UnlikeSites, network: Network, seed: int, tries: int) -> Itera
             lie = replace(worst.lie, parameters=(worst.lie.parameters + 0.6 * lie.parameters).clip(-1, 1))
         effects, undetermined, _ = network.fit(lie.table(study), lie, sign)
         displacement = float(sign * (honest.values - effects)[term] / honest.errors[term])
-        outcome = Outcome(lie, displacement, bool((effects * study.signs <= 0)[clear].any()), undetermined[clear].any())
+        outcome = Outcome(
+            lie, displacement, bool((effects * study.signs <= 0)[clear].any()), bool(undetermined[clear].any())
+        )
         worst = outcome if worst is None or displacement > worst.displacement else worst
         yield outcome
 

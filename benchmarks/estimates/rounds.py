@@ -130,6 +130,8 @@ class MaskedRounds(Rounds):
         members, scheme = tuple(self._written()), self._scheme
         if lie is not None:
             lie(self, self._vectors[-1], self._vectors[:-1])
-        x = np.sum([rounded(scheme, vector, self._masked.bound[0], self._random) for vector in self._vectors], axis=0)
+        x: Any = np.sum(
+            [rounded(scheme, vector, self._masked.bound[0], self._random) for vector in self._vectors], axis=0
+        )
         self._masked.opened = Opened(members, Sum(scheme, len(members), x[:VOTES].tolist(), x[scheme.update]))
         self.section.receive(_stub(idle=False))

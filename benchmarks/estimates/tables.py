@@ -127,5 +127,5 @@ def draw(seed: int, rows_max: int = 4000) -> Table:
     if kind == "poisson" and random.random() < 0.5:
         exposure = [random.lognormal(0, 1, len(sites)).round(3) + 0.001]
         predictor += np.log(exposure[0])
-    outcome = [*exposure, *outcome_of(kind, predictor, random, random.choice([4, 30, 1000]))]
+    outcome = [*exposure, *outcome_of(kind, predictor, random, int(random.choice([4, 30, 1000])))]
     return table_of(f"seed {seed}", kind, sites, columns, outcome, patients if has_patients else None)

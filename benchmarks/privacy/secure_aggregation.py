@@ -87,7 +87,12 @@ def _measure(sizes: Sequence[int], repeats: int, flower: Path | None) -> Iterato
         member.round()
         peak = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
-        figures = [*phases, 8 * member.scheme.nbytes / size, 8 * member.scheme.piece_bytes / size, peak / size]
+        figures: list[Any] = [
+            *phases,
+            8 * member.scheme.nbytes / size,
+            8 * member.scheme.piece_bytes / size,
+            peak / size,
+        ]
         if flower is not None:
             flower_ms = 1000 * statistics.median(each["seconds"] for each in theirs)
             figures += [theirs[0]["version"], flower_ms, 8 * theirs[0]["bytes"] / size, phases[-1] / flower_ms]

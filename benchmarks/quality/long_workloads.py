@@ -109,7 +109,7 @@ class Convolution(nn.Conv2d):
 
     def forward(self, images: Tensor) -> Tensor:
         kernels = self.weight.flatten(1)
-        patches = images.index_select(1, self._patches).unflatten(1, (-1, kernels.shape[1]))
+        patches = torch.unflatten(images.index_select(1, self._patches), 1, (-1, kernels.shape[1]))
         return functional.linear(patches, kernels, self.bias).flatten(1)
 
 

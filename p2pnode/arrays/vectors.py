@@ -152,7 +152,8 @@ def from_wire(vector: WireVector, at: NDArray[np.int64] | slice | None = None) -
     if vector.dtype == np.int8:
         scales, integers = _scales_and_integers(vector)
         if at is not None and not isinstance(at, slice):
-            return scales[at // INT8_BLOCK] * integers[at]
+            chosen: Vector = scales[at // INT8_BLOCK] * integers[at]
+            return chosen
         start, stop, _ = (at or slice(None)).indices(len(integers))
         first, skipped = divmod(start, INT8_BLOCK)
         each = np.repeat(scales[first : -(-stop // INT8_BLOCK)], INT8_BLOCK)[skipped : skipped + stop - start]

@@ -84,7 +84,7 @@ def _panels(names_by_panel: Mapping[Any, str]) -> dict[str, Any]:
     return {name: panel for panel, names in names_by_panel.items() for name in names.split()}
 
 
-def _in_order(names: Iterable[str], panels: Mapping[str, str]) -> list[str]:
+def _in_order(names: Iterable[str], panels: Iterable[str]) -> list[str]:
     """Names without a panel come last."""
     places = {name: place for place, name in enumerate(panels)}
     return sorted(names, key=lambda name: places.get(name, len(places)))

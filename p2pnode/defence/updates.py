@@ -7,7 +7,7 @@ decoded as a whole, which saves memory.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from functools import cached_property
-from typing import NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 
@@ -102,7 +102,8 @@ class ChangedUpdates(Updates):
 
     @classmethod
     def of(cls, sent: Updates, **change: Array) -> Self:
-        return cls(**({one.name: getattr(sent, one.name) for one in fields(Updates)} | change), sent=sent)
+        values: dict[str, Any] = {one.name: getattr(sent, one.name) for one in fields(Updates)} | change
+        return cls(**values, sent=sent)
 
     @cached_property
     def sizes(self) -> WeightSizes | None:

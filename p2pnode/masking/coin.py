@@ -63,6 +63,6 @@ class Turn:
         masks still cancel if it is applied to both. The result has one entry for each parameter.
         """
         words = entries.view(np.int32)
-        folded = np.roll(words[self._scheme.noise] * self.signs, self.rotation)
+        folded: NDArray[np.int32] = np.roll(words[self._scheme.noise] * self.signs, self.rotation)
         folded += words[self._scheme.update]
         return folded.view(np.uint32)

@@ -165,7 +165,7 @@ def doubts(names: Sequence[str], payload: bytes, result: bytes, f: int) -> list[
     found = [
         f"column {names[i]!r} is {mean[i]:.4g} ± {spread[i]:.3g} here, but {agreed['mean'][i]:.4g} ± "
         f"{usual[i]:.3g} at the median site. Remedy: check its unit, and whether a number stands for missing values"
-        for i in np.flatnonzero(unlike)[:20]
+        for i in np.flatnonzero(unlike)[:20].tolist()
     ]
     for columns, text in (
         (

@@ -170,7 +170,7 @@ class ModelJudge(WorkAccounts):
         return self._sample.rotate(rows.clip(-_MAGNITUDE_MAX, _MAGNITUDE_MAX) - self._open_model)
 
     def _arrays(self) -> dict[str, NDArray[Any]]:
-        arrays = super()._arrays() | {"steps": self._steps, "model": self._examined_model}
+        arrays: dict[str, NDArray[Any]] = {**super()._arrays(), "steps": self._steps, "model": self._examined_model}
         for member, name in enumerate(self._names):
             arrays[f"debt.{name}"] = self._debts[member : member + 1]
             arrays[f"is_left_out.{name}"] = self._is_left_out[member : member + 1]

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import get_type_hints
+from typing import Any, get_type_hints
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -75,7 +75,7 @@ def _saved(home: Home, result: Result) -> Result:
     except ConfigError:
         return result
     # These parts stay JSON, and keep the keys of the release that wrote them.
-    plain: dict[str, object] = {"lowered": tuple[dict[str, object], ...]}
+    plain: dict[str, Any] = {"lowered": tuple[dict[str, object], ...]}
     plain |= dict.fromkeys(("privacy", "used_by_peers", "scores", "account"), dict[str, object] | None)
     for name, kind in (get_type_hints(Result) | plain).items():
         with suppress(KeyError, ValidationError):

@@ -312,7 +312,7 @@ def compare_scores(alone: Scores, joined: Scores, classes: Sequence[str] = ()) -
     overall = _difference(alone, joined, np.ones(len(joined.values), bool))
     for label in () if joined.labels is None else np.unique(joined.labels).tolist():
         name = classes[label] if label in range(len(classes)) else str(label)
-        by_class[name] = _difference(alone, joined, joined.labels == label)
+        by_class[name] = _difference(alone, joined, np.asarray(joined.labels == label))
     further = {
         name: Difference(overall.samples, one.value, other.value, (other - one).interval(joined.patients))
         for (name, one), other in zip(alone.estimates.items(), joined.estimates.values(), strict=True)

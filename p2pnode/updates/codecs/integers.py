@@ -68,7 +68,8 @@ class Integers(Codec):
         """Returns the places of the numbers that have the spare code in the blocks with these ascending indices."""
         codes = data.reshape(-1, self.block_bytes)[blocks, _SCALE_BYTES:]
         rows, positions = np.nonzero((np.hstack([codes & 0x0F, codes >> 4]) if self._packed else codes) == 0)
-        return blocks[rows] * BLOCK + positions
+        places: NDArray[np.intp] = blocks[rows] * BLOCK + positions
+        return places
 
     @cached
     def _encoder(self) -> Kernel:

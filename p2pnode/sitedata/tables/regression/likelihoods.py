@@ -42,7 +42,8 @@ class Fitted:
     weights: Callable[[int, int], Numbers]
 
     def gradient(self, x: Numbers) -> Numbers:
-        return (self.residuals.T @ x).ravel()
+        by_output: Numbers = self.residuals.T @ x
+        return by_output.ravel()
 
     def information(self, x: Numbers) -> Numbers:
         """Returns the negative Hessian of the log-likelihood by the coefficients."""
@@ -210,7 +211,8 @@ class _FittedHazards(Fitted):
 
     def information(self, x: Numbers) -> Numbers:
         means = self._means(x)
-        return self.moments(x) - means.T @ means
+        information: Numbers = self.moments(x) - means.T @ means
+        return information
 
     def scores(self, x: Numbers, groups: Indices) -> Numbers:
         """Returns the sums of the score residuals of Lin and Wei (JASA 84, 1989)."""

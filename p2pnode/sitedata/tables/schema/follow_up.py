@@ -58,7 +58,7 @@ def may_be_entry(name: str, cells: Numbers, times: Numbers, columns: int) -> boo
         ((cells > times).sum(), np.searchsorted(ordered, cells, "left").mean()),
         ((cells >= times).sum(), np.searchsorted(ordered, cells, "right").mean()),
     ):
-        if found <= _SLIPS * by_chance and _poisson_tail(found, by_chance) <= _FALSE_NOTES / columns:
+        if found <= _SLIPS * by_chance and _poisson_tail(int(found), by_chance) <= _FALSE_NOTES / columns:
             return True
     return False
 

@@ -84,11 +84,11 @@ def differing_codes(survey: Survey, column: Column, cells: Numbers) -> str | Non
 
     for (one, ones, counts), (other, others, their_counts) in combinations(found, 2):
         own, theirs = ~np.isin(ones, others), ~np.isin(others, ones)
-        only = counts[own].sum(), their_counts[theirs].sum()
+        only = int(counts[own].sum()), int(their_counts[theirs].sum())
         # So many of the other file's rows would have these codes, if both were alike.
         expected = (
-            only[0] * their_counts.sum() / max(1, counts.sum()),
-            only[1] * counts.sum() / max(1, their_counts.sum()),
+            only[0] * their_counts.sum() / max(1, int(counts.sum())),
+            only[1] * counts.sum() / max(1, int(their_counts.sum())),
         )
         shifted = survey.are_numbers and np.array_equal(np.diff(ones), np.diff(others)) and max(expected) >= FEW
         # Files that share most of a long list of codes differ in their patients, and not in their coding.
