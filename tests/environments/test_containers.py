@@ -130,7 +130,9 @@ def test_image_has_valid_bytecode(engine, image):
 
 
 def test_relay_image_is_small(engine):
-    assert int(run_tool([engine, "image", "inspect", "--format={{.Size}}", RELAY["image"]])) < 300e6
+    inspect = [engine, "image", "inspect", "--format={{.Size}}"]
+    relay, base = (int(run_tool([*inspect, image])) for image in (RELAY["image"], os.environ["BASE_IMAGE"]))
+    assert relay - base < 200e6
 
 
 def test_relay_image_refuses_to_train_and_names_the_remedy(engine):

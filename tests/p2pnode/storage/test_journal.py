@@ -167,11 +167,12 @@ def test_missing_journal_is_reported_and_not_made(path):
     ],
 )
 def test_disk_error_has_path_cause_and_remedy(path, monkeypatch, number, remedy):
-    monkeypatch.setattr(os, "open", lambda *_: (_ for _ in ()).throw(OSError(number, os.strerror(number))))
     message = f"^{path}: {os.strerror(number)}. Remedy: {remedy}, then start again$"
-    for act in (lambda: Journal(path), lambda: Journal.make(path), lambda: make_folder(path.parent)):
-        with pytest.raises(DiskError, match=message.replace(str(path), f"{path.parent}.*")):
-            act()
+    with monkeypatch.context() as patch:  # pytest needs `os.open` to remove the folder
+        patch.setattr(os, "open", lambda *_: (_ for _ in ()).throw(OSError(number, os.strerror(number))))
+        for act in (lambda: Journal(path), lambda: Journal.make(path), lambda: make_folder(path.parent)):
+            with pytest.raises(DiskError, match=message.replace(str(path), f"{path.parent}.*")):
+                act()
 
 
 def test_rewrite_replaces_all_records(path):

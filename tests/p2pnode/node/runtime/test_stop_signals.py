@@ -14,7 +14,7 @@ from p2pnode.node.runtime.stop_signals import StopSignals
 
 with StopSignals():
     for _ in range(40):
-        with multiprocessing.Pool(4):
+        with multiprocessing.get_context("fork").Pool(4):
             pass
 """
 
