@@ -66,7 +66,7 @@ class Script:
             policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32) if self.mixed else MixedPrecisionPolicy()
             for part in (model,) if self.whole_layers else (*model, model):
                 fully_shard(part, mesh=mesh, mp_policy=policy)
-                part.set_force_sum_reduction_for_comms(True)  # in torch 2.8, gloo sums when it is asked for the mean
+                part.set_force_sum_reduction_for_comms(True)  # in an older torch, gloo sums when asked for the mean
         return model
 
     def run(self, home):

@@ -25,7 +25,7 @@ BATCH = 4
 """Of a site. Its ranks share it out."""
 
 NORM = 0.05
-"""Each gradient is clipped to it. On the CPU, FSDP2 of torch 2.8 gives the sum of the ranks instead of the mean."""
+"""Each gradient is clipped to it."""
 
 
 def fsdp_on_the_cpu():

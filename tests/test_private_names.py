@@ -31,7 +31,6 @@ import pyarrow as pa
 import pytest
 import torch
 import transformers
-from packaging.version import Version
 from torch import distributed, nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.device_mesh import init_device_mesh
@@ -200,12 +199,6 @@ def test_threading_keeps_functions_to_call_before_it_joins_its_threads():
     assert calls == ["called"]
 
 
-@asserts("_threads_queues")
-def test_pools_list_their_threads():
-    with concurrent.futures.ThreadPoolExecutor(1) as pool:
-        assert pool.submit(threading.current_thread).result() in concurrent.futures.thread._threads_queues
-
-
 @asserts("_workers")
 def test_iterator_of_a_loader_lists_its_worker_processes():
     batches = iter(DataLoader(range(2), num_workers=1, multiprocessing_context="fork"))
@@ -366,12 +359,10 @@ def test_older_switches_of_tensorfloat32():
 
 @asserts("_get_fp32_precision_getter", "_set_fp32_precision_setter")
 def test_newer_switches_of_tensorfloat32():
-    assert hasattr(torch._C, "_set_fp32_precision_setter") == hasattr(torch.backends, "fp32_precision")
-    if hasattr(torch.backends, "fp32_precision"):
-        with true_float32():
-            torch._C._set_fp32_precision_setter("cuda", "conv", "ieee")
-            assert torch._C._get_fp32_precision_getter("cuda", "conv") == "ieee"
-            assert torch.backends.cudnn.conv.fp32_precision == "ieee"
+    with true_float32():
+        torch._C._set_fp32_precision_setter("cuda", "conv", "ieee")
+        assert torch._C._get_fp32_precision_getter("cuda", "conv") == "ieee"
+        assert torch.backends.cudnn.conv.fp32_precision == "ieee"
 
 
 @asserts("_current_graph_task_id")
@@ -475,8 +466,7 @@ def test_lightning_keeps_the_traces_of_a_validation(tmp_path):
     trainer._logger_connector = type(trainer._logger_connector)(trainer)
     assert callable(trainer._logger_connector.log_metrics)
     assert not trainer.callback_metrics
-    if Version(lightning.__version__) >= Version("2.6"):  # which began to validate at intervals of time
-        assert 0 < trainer._last_val_time <= time.monotonic()
+    assert 0 < trainer._last_val_time <= time.monotonic()
 
 
 @asserts("_orig", "_g", "_v")

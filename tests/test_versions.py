@@ -16,10 +16,7 @@ ALLOWED = (
 )
 
 UNRELATED = {
-    # Libraries and programs
-    "p2pnode/aggregation/kernels/llvm.py": {"llvm.llvm_version_info"},
-    "p2pnode/export/tracing/trace.py": {"torch.__version__"},
-    "p2pnode/loop/guesses/objects.py": {"torch.__version__"},
+    # Programs
     "p2pnode/testbed/testnet/containers.py": {"version"},
     # IP
     "p2pnode/config/identity/keys.py": {"ip.version"},

@@ -234,10 +234,10 @@ def _validated(trainer: Any) -> dict[str, Any]:
     loop, module = trainer.fit_loop.epoch_loop.val_loop, trainer.lightning_module
     connector = type(trainer._logger_connector)(trainer)
     connector.log_metrics = lambda *_, **__: None
-    unseen = [
+    unseen: list[tuple[object, str, object]] = [
         (trainer, "callbacks", []),
         (trainer, "_logger_connector", connector),
-        (trainer, "_last_val_time", getattr(trainer, "_last_val_time", 0.0)),
+        (trainer, "_last_val_time", trainer._last_val_time),
         (trainer, "state", copy.copy(trainer.state)),
         (trainer, "should_stop", trainer.should_stop),
         (loop, "batch_progress", type(loop.batch_progress)()),

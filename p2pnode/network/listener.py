@@ -199,7 +199,7 @@ class Listener:
         """Close all connections that this member opened, except those in `sparing`."""
         for transport in self._connections.pop(peer, ()):
             if transport not in sparing:
-                _abort(transport)
+                transport.abort()
 
     def drop_half_open(self, peer: PeerId) -> None:
         """Close the link that this member has begun to open."""
@@ -333,7 +333,7 @@ class Listener:
         if len(connections) > _CONNECTIONS_MAX:
             oldest = next((each for each in connections if each.is_closing()), connections[0])
             connections.remove(oldest)
-            _abort(oldest)
+            oldest.abort()
         return True
 
     def _answer(
@@ -420,8 +420,3 @@ class _RequestReader(asyncio.Protocol):
             )
             self._transport.write(f"HTTP/1.1 {status} {status.phrase}\r\n{headers}\r\n".encode() + body)
             self._transport.close()
-
-
-def _abort(transport: asyncio.Transport) -> None:
-    with suppress(AttributeError):  # Python 3.11.2 cannot abort a TLS transport that was closed twice
-        transport.abort()

@@ -37,7 +37,7 @@ def assert_one_certified_model(homes, accuracy):
 
 
 def test_environments_differ():
-    code = "import sys, importlib.metadata as m; print(sys.version_info[1], *map(m.version, sys.argv[1:]))"
+    code = "import sys, importlib.metadata as m; print(*map(m.version, sys.argv[1:]))"
     libraries = ["torch", "numpy", "llvmlite", "pydantic", "safetensors", "pyarrow"]
     new, old = (subprocess.check_output([python, "-c", code, *libraries]).split() for python in PYTHONS)
     assert all(one != other for one, other in zip(new, old, strict=True))

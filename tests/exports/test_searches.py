@@ -124,6 +124,5 @@ def test_predict_refuses_another_base_of_an_adapter(adapters):
 
 @pytest.mark.usefixtures("modules_as_before")
 def test_graph_of_a_packed_recurrent_network_with_an_adapter_answers_at_any_size(tmp_path):
-    pytest.importorskip("torch", minversion="2.9")
     case = Case(0, "recurrent", ("two layers", "both ways", "packed", "tied"), "lora")
     assert answers.outcomes(case, tmp_path, ["onnx"]) == {"onnx": answers.SAME}

@@ -131,7 +131,7 @@ class Kernel:
     def __init__(self, assembly: str) -> None:
         signature = ctypes.CFUNCTYPE(ctypes.c_bool, *[ctypes.c_void_p] * 3, *[ctypes.c_int64] * 3)
         with _LOCK:
-            context = _context()
+            context = llvm.create_context()
             try:
                 engine = _compile(assembly, context)
                 self._call = signature(engine.get_function_address("kernel"))
@@ -176,16 +176,6 @@ def _dispose(engine: Any, context: Any) -> None:  # noqa: ANN401
     with _LOCK:
         engine.close()
         context.close()
-
-
-def _context() -> Any:  # noqa: ANN401
-    """Returns a new LLVM context that accepts opaque (untyped) pointers, which the generated code uses.
-
-    llvmlite 0.44 offers them only through an environment variable, which would also affect numba in the same process.
-    """
-    if llvm.llvm_version_info < (16,):
-        return llvm.ContextRef(llvm.ffi.lib.LLVMPY_ContextCreate(True))
-    return llvm.create_context()
 
 
 def _addresses(rows: Sequence[int]) -> ctypes.Array[ctypes.c_void_p]:

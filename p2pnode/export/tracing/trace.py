@@ -119,11 +119,7 @@ def _converted(module: nn.Module, inputs: Inputs, axes: Sequence[Axis], outputs:
     dynamic = tuple({at: torch.export.Dim.DYNAMIC for of, at in places if of == name} for name in inputs)
     arguments = tuple(inputs.values())
     options = {"input_names": list(inputs), "output_names": list(outputs), "dynamo": True, "verbose": False}
-    if torch.__version__ >= "2.9":
-        return torch.onnx.export(module, arguments, dynamic_shapes=(dynamic,), **options)
-    # Given the module itself, the exporter of torch 2.8 falls back on a trace that keeps only one side of a branch.
-    captured = torch.export.export(module, arguments, dynamic_shapes=(dynamic,), strict=False)
-    return torch.onnx.export(captured, **options)
+    return torch.onnx.export(module, arguments, dynamic_shapes=(dynamic,), **options)
 
 
 def _conditions(size: Any) -> Iterator[Any]:  # noqa: ANN401

@@ -135,7 +135,7 @@ def _search(
     # The model's own tensors are no copies, and reading a tensor without memory may end the process.
     passed_over, shapes = {0, *map(_memory, nn.Module.parameters(module))}, {each.shape for each in replaced}
     candidates: dict[Tensor, Tensor] = {}
-    for tensor in objects.tensors():
+    for tensor in objects.instances(Tensor):
         # Torch refuses to read some tensors, such as an outdated view. Another thread may reshape one, but not this
         # alias of it.
         with suppress(RuntimeError, IndexError):

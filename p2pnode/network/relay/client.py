@@ -161,8 +161,7 @@ class _Connector(aiohttp.BaseConnector):
     def abort(self) -> None:
         """Close without waiting for a relay that reads nothing."""
         if self._transport is not None:
-            with suppress(AttributeError):  # Python 3.11.2 cannot abort a TLS transport that was closed twice
-                self._transport.abort()
+            self._transport.abort()
         elif not self._used:
             self._connection.close()
 

@@ -256,8 +256,7 @@ class Relay:
             if unclaimed is not None:
                 unclaimed.close()
             if transport is not None:
-                with suppress(AttributeError):  # Python 3.11.2 cannot abort a TLS transport that was closed twice
-                    transport.abort()
+                transport.abort()
 
     def _displace(self, visit: _Visit | None) -> None:
         if visit is not None:

@@ -69,9 +69,7 @@ def _loaded(config: Mapping[str, Any], origin: str, source: str, variant: str | 
     try:
         library = import_module("transformers")
         kind = getattr(library, config["architectures"][0])
-        # Before release 4.56, transformers called this argument `torch_dtype`.
-        dtype = "dtype" if hasattr(library.PretrainedConfig(), "dtype") else "torch_dtype"
-        options = {"config": kind.config_class.from_dict(config), dtype: getattr(torch, config["dtype"])}
+        options = {"config": kind.config_class.from_dict(config), "dtype": getattr(torch, config["dtype"])}
         model: nn.Module = kind.from_pretrained(source, variant=variant, ignore_mismatched_sizes=True, **options)
     except (ImportError, AttributeError, KeyError, OSError, RuntimeError, SafetensorError, ValueError) as error:
         raise ConfigError(

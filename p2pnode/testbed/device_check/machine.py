@@ -71,7 +71,7 @@ def _described(device: torch.device, count: int) -> str:
     properties = module.get_device_properties(device) if hasattr(module, "get_device_properties") else None
     name, memory = getattr(properties, "name", device.type), getattr(properties, "total_memory", None)
     if device.type == "mps":
-        with suppress(AttributeError, RuntimeError):  # Torch 2.8 cannot tell the name. The checks matter more.
+        with suppress(RuntimeError):  # The checks matter more than the name.
             memory = module.recommended_max_memory()
             name = torch.backends.mps.get_name()
     parts = [name, *([f"{memory / 2**30:.1f} GiB"] if memory else [])]

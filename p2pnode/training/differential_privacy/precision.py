@@ -5,7 +5,7 @@ scripts allow the same for matrices, or even bfloat16. A clipped gradient could 
 sum of such gradients is itself a product of matrices.
 
 Torch has two sets of switches for this. The older set has `allow_tf32` and `set_float32_matmul_precision`. The newer
-one, since torch 2.9, has `fp32_precision` for each backend and operation. Reading an older switch fails if a newer one
+one has `fp32_precision` for each backend and operation. Reading an older switch fails if a newer one
 contradicts it, so both sets are changed, and both are restored. All of them hold for the whole process.
 
 Torch 2.13 starts cuDNN's newer switches in a state that no call can restore: they follow their backend if it has a
@@ -60,8 +60,7 @@ def true_float32() -> Iterator[None]:
 def _turn_off() -> ExitStack:
     """Turns all switches off, and returns the calls that restore them."""
     with ExitStack() as restore:
-        if hasattr(torch._C, "_set_fp32_precision_setter"):
-            _clear_newer_switches(restore)
+        _clear_newer_switches(restore)
         restore.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
         torch.set_float32_matmul_precision("highest")
         restore.callback(torch._C._set_cudnn_allow_tf32, _cudnn_allows_tf32())

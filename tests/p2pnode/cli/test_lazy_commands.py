@@ -3,7 +3,6 @@
 import subprocess
 import sys
 from importlib.util import find_spec
-from inspect import signature
 from pathlib import Path
 
 import pytest
@@ -48,7 +47,6 @@ def test_table_names_the_module_of_every_command():
     assert {name: module for module in set(MODULES.values()) for name in commands_of(module)} == MODULES
 
 
-@pytest.mark.skipif("suggest_commands" not in signature(typer.Typer).parameters, reason="this typer suggests nothing")
 def test_mistyped_command_gets_a_suggestion(call):
     code, _, err = call("doktor")
     assert code == 2

@@ -75,7 +75,7 @@ import atexit, os, sys, warnings
 atexit.register(print, "last")
 from p2pnode.system import streams
 streams._IN_ORDER_S = None
-warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python 3.12 says so at each fork.
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python says so at each fork.
 with streams.decoupled(keeps_results=True):
     if not os.fork():
         print("child", flush=True)

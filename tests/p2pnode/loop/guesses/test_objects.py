@@ -13,7 +13,7 @@ from torch.optim import SGD, AdamW, Optimizer
 
 from p2pnode.loop.guesses import objects
 
-SEARCHES = {"tensors": objects.tensors, "optimizers": lambda: objects.instances(Optimizer)}
+SEARCHES = {"tensors": lambda: objects.instances(torch.Tensor), "optimizers": lambda: objects.instances(Optimizer)}
 
 
 @contextmanager
@@ -65,7 +65,7 @@ def test_tensors_are_found_once_wherever_the_script_keeps_them():
     holders = [(torch.ones(1),), {torch.ones(1)}, SimpleNamespace(tensor=torch.ones(1))]
     closure = (lambda tensor: lambda: tensor)(torch.ones(1))
     graph = model(torch.ones(1, requires_grad=True))  # C++ holds the weight as well
-    found = [id(each) for each in objects.tensors()]
+    found = [id(each) for each in objects.instances(torch.Tensor)]
     kept = [variable, slots.tensor, model.weight, model.weight.average, *holders[0], *holders[1], holders[2].tensor]
     assert [found.count(id(each)) for each in (*kept, closure(), graph)] == [1] * 9
 
@@ -73,18 +73,9 @@ def test_tensors_are_found_once_wherever_the_script_keeps_them():
 def test_callers_variables_are_freed_when_it_drops_them():
     teacher = nn.Linear(1, 1)
     alive = weakref.ref(teacher)
-    objects.tensors()
+    objects.instances(torch.Tensor)
     del teacher
     assert alive() is None
-
-
-def test_caller_keeps_what_locals_gave_it():
-    def script(rate):
-        settings = locals()
-        objects.tensors()
-        return settings["rate"]
-
-    assert script(0.1) == 0.1
 
 
 def test_instances_of_subclasses_are_found_and_what_only_names_the_class_is_not():

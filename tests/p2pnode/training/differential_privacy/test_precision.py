@@ -9,9 +9,8 @@ import torch
 
 from p2pnode.training.differential_privacy.precision import _turn_off, true_float32
 
-NEWER = hasattr(torch.backends, "fp32_precision")
-OPERATIONS = [(backend, name) for backend in ("cuda", "mkldnn") for name in ("matmul", "conv", "rnn")] * NEWER
-SWITCHES = [("generic", "all"), ("cuda", "all"), ("mkldnn", "all")] * NEWER + OPERATIONS
+OPERATIONS = [(backend, name) for backend in ("cuda", "mkldnn") for name in ("matmul", "conv", "rnn")]
+SWITCHES = [("generic", "all"), ("cuda", "all"), ("mkldnn", "all"), *OPERATIONS]
 OLDER = (torch.get_float32_matmul_precision, torch._C._get_cublas_allow_tf32, torch._C._get_cudnn_allow_tf32)
 
 
@@ -30,7 +29,7 @@ def a_users_choice(dice):
         partial(torch._C._set_cublas_allow_tf32, dice.random() < 0.5),
         partial(torch._C._set_cudnn_allow_tf32, dice.random() < 0.5),
     ]
-    for switch in dice.sample(SWITCHES, 3 * NEWER):
+    for switch in dice.sample(SWITCHES, 3):
         values = ["none", "ieee", "tf32", *["bf16"] * (switch[0] == "mkldnn")]
         choices.append(partial(torch._C._set_fp32_precision_setter, *switch, dice.choice(values)))
     return dice.choice(choices)

@@ -180,7 +180,7 @@ def test_plug_in_that_an_offer_names_waits_for_the_consent(tmp_path, monkeypatch
 
 
 def test_ctrl_c_ends_the_founder_also_at_the_moment_when_a_site_accepts(founder):
-    """`asyncio.wait_for` of Python 3.11 drops a cancellation that comes together with its result."""
+    """The cancellation comes together with the result that the founder waits for."""
 
     async def interrupted():
         serving = host.Host(founder.roll, founder.key, None, lambda: founder.home.start)
