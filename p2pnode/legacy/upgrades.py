@@ -13,7 +13,7 @@ from typing import Any
 
 from p2pnode.legacy.genesis import FIRST_TRAINING
 
-REVISION = 9
+REVISION = 10
 """The revision of the arithmetic that all members compute in a round or a step. Every new genesis states it."""
 
 Values = dict[str, Any]
@@ -101,4 +101,19 @@ def _last_change(genesis: Values) -> int:
     return 8 if recipe.get("secure_aggregation") and not recipe.get("shared_noise") else 5
 
 
-_STEPS: tuple[Callable[[Values], Values | None], ...] = (_to_revision_9,)
+def _to_revision_10(genesis: Values) -> Values | None:
+    """The default rule of `consensus` has new judges, and masks have another vote on the bound.
+
+    With f = 0, that rule has no judges either way, but its `accounts` in the common state have changed.
+    """
+    recipe = genesis["recipe"]
+    if recipe["name"] != "consensus" or genesis["training"].get("newton") or (recipe.get("revision") or 1) >= 10:
+        return None
+    if recipe.get("secure_aggregation"):
+        has_changed = genesis["f"] > 0 and not recipe.get("shared_noise")
+    else:
+        has_changed = recipe["rule"].endswith("judged-huber-mean")
+    return genesis | {"recipe": recipe | {"revision": 10}} if has_changed else None
+
+
+_STEPS: tuple[Callable[[Values], Values | None], ...] = (_to_revision_9, _to_revision_10)

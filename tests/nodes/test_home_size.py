@@ -8,7 +8,7 @@ from torch import nn
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe
-from p2pnode.defence.stages.work import judge_bytes
+from p2pnode.defence.stages.judge import judge_bytes
 from p2pnode.node.runtime import worker
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds import sequence
