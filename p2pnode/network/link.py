@@ -72,7 +72,7 @@ def other_network(head: bytes, network: bytes) -> bytes | None:
 
 def other_network_error(theirs: bytes, ours: Genesis) -> LinkError:
     """The error for a peer that is in another network than this node."""
-    if ours.replaced_network == theirs.hex():
+    if ours.is_upgrade and theirs.hex() in (ours.replaced_network, ours.first_network.hex()):
         return LinkError(
             "the peer has not upgraded this run",
             remedy="ask its owner to upgrade p2pnode and to run the node again. If that site has finished the run, "

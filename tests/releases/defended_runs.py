@@ -105,6 +105,17 @@ def gradient_sizes(length, members, step):
     return Statements([matrix, rest], {member: size_codes(usual, member, step) for member in members})
 
 
+def opinions(committee, members, step):
+    """Returns each member's byte for each member. A judge's own bytes differ between machines, so these are given.
+
+    The honest members lower the attackers more and more, and each other a little. The attackers lower the honest ones.
+    """
+    is_attacker = np.arange(committee.n) >= committee.n - committee.f
+    usual = np.where(is_attacker, 9 * step, 0)
+    honest = {one: (usual + 12 * noise(committee.n, "opinions", one, step)).clip(0, 255) for one in members}
+    return {one: np.where(is_attacker[one], 255 * ~is_attacker, honest[one]).astype(np.uint8) for one in members}
+
+
 def schedule(steps, **training):
     return Training(**{"steps": steps, "local_batch": 8, "momentum": 0.9, "lr": 0.1} | training)
 
@@ -131,7 +142,8 @@ def consensus(n=5, f=1, length=1100, steps=16, attack="in turn", sizes=True, tra
         sent = round_of(committee, attack, step, steps, model.vector, model.vector - before)
         before = model.vector.copy()
         payloads = {member: model.format.encode(*update) for member, update in sent.items()}
-        used = model.advance(step, payloads, gradient_sizes(length, sent, step) if sizes else None)
+        stated = gradient_sizes(length, sent, step) if sizes else None
+        used = model.advance(step, payloads, stated, opinions(committee, sent, step) if model.needs_opinions else None)
         yield {
             "model": model.vector,
             "momentum": model.momentum,

@@ -1,7 +1,8 @@
 """Each rule computes the bits that a release computed, in every round of an attacked run.
 
-Members of one network may run different releases, and a home resumes under a later one. So never change a digest in
-`defence_bits.json`: other arithmetic needs another rule or revision. To add a run, let the release compute its digests:
+Members of one network may run different releases, and a home resumes under a later one. So a digest in
+`defence_bits.json` may change only with a step in `p2pnode.legacy.upgrades` that makes its network outdated. To add a
+run, let the release compute its digests:
 
     PYTHONPATH=RELEASE:. python -P -m tests.releases.test_defence_bits > tests/releases/defence_bits.json
 """
@@ -25,7 +26,7 @@ COPIED = JUDGED | {"n": 7, "f": 2, "attack": "copy"}
 
 QUICK = [
     (consensus, JUDGED | {"n": 7, "f": 2}),
-    # These three attackers lose weight by their sway, their setback and their winning.
+    # These three runs are long enough for the harshest opinions.
     (consensus, STEADY | {"n": 7, "f": 2, "attack": "push"}),
     (consensus, STEADY | {"n": 4, "attack": "undo"}),
     (consensus, STEADY | {"attack": "cancel"}),
@@ -86,7 +87,7 @@ def name_of(run, options):
 def digests(run, options):
     """Returns one digest for each part of the state, over all rounds. A float64 holds each float32 exactly."""
     hashes = defaultdict(sha256)
-    for state in run(revision=9, **options):
+    for state in run(revision=10, **options):
         for part, values in state.items():
             numbers = np.ascontiguousarray(values, "<f8")
             assert np.isfinite(numbers).all()

@@ -14,12 +14,14 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.network.link import other_network_error
 from p2pnode.node.rounds.masked.earlier_sums import earlier_sums
 from p2pnode.node.runtime.startup.member import open_run
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.round_log import RoundLog
+from p2pnode.system.network_name import network_name
 from tests.faults import test_runs
 from tests.loopback import LogBook
 from tests.raising import raises
@@ -45,7 +47,7 @@ RUNS = {
     ("fab99b31", "sized"): (HUBER, 0.100),
     ("fab99b31", "chain"): (TRIMMED, 0.074),
     ("fab99b31", "masks"): (MASKED, 0.080),
-    ("485df072", "judged"): (None, 0.078),
+    ("485df072", "judged"): (HUBER, 0.078),
     ("485df072", "trimmed"): (None, 0.078),
 }
 """The rule after the upgrade, or None if the run needs no upgrade; and the loss with which its own release ends it."""
@@ -77,13 +79,23 @@ def test_run_goes_on_where_it_stopped_and_ends_as_well(homes, frozen, call, rele
     for home, node, result in zip(homes, *uvloop.run(work()), strict=True):
         events = dict(node._log.events)
         assert not {"file unusable", "fault", "evidence discarded", "peer scores discarded"} & events.keys()
-        assert ("run upgraded" in events, Genesis.load(home.genesis)) == (rule is not None, new)
+        reasons = [one["reason"] for one in node._log.of("run upgraded")]
+        assert (len(reasons), Genesis.load(home.genesis)) == (rule is not None, new)
+        assert all(f"rule {rule}" in reason and network_name(new.network) in reason for reason in reasons)
         assert (result.steps, result.failure, result.skipped) == (old.training.steps, None, 0)
         assert result.accuracy > 0.95 if loss is None else result.loss < loss + 0.02
         assert set(node.faults.proofs) == ({4} if len(homes) < len(old.members) else set())
     assert rule in (None, new.resolved_recipe.exchanges[0].rule)
     if old.ends_certified:
         assert_one_certified_model(homes, frozen, call)
+
+
+@pytest.mark.parametrize(("release", "network"), [("d84338d4", "adam"), ("485df072", "judged")])
+def test_node_never_shares_a_network_with_its_earlier_release(frozen):
+    """A link needs equal hashes, and the earlier release refuses a genesis with a revision above its own."""
+    old, new = Genesis.load(frozen / "genesis.json"), make(Home(frozen / "a")).genesis
+    assert new.recipe.revision > 9
+    assert other_network_error(old.network, new).code == "link.not-upgraded"
 
 
 @pytest.mark.parametrize(("release", "network"), [("d84338d4", "adam")])
@@ -120,11 +132,11 @@ def test_upgrade_loses_nothing_at_any_crash(frozen, crashes):
     before = {path: data for path, data in before.items() if path.name != "genesis.json"}
     for _ in crashes(home, lambda: outcomes.append(upgrade())):
         cases += 1
-        assert Genesis.load(home.genesis) in (old, old.upgraded())
+        assert Genesis.load(home.genesis) in (old, old.upgraded(), old.up_to_date)
         assert upgrade() == outcomes[0]
         assert kept().items() >= before.items()
         assert Genesis.load(home.ended_genesis(old.network.hex())) == old
-    assert outcomes[0][0] == old.upgraded()
+    assert outcomes[0][0] == old.up_to_date
     assert cases >= 5
 
 

@@ -10,7 +10,7 @@ from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, WireError
 from p2pnode.network.codec import decode_evidence
-from p2pnode.node.membership.decisions import decision_of, ended_networks, load_decision, successor
+from p2pnode.node.membership.decisions import decision_of, ended_networks, load_decision, replaced_networks, successor
 from p2pnode.outputs.status import ProofJson
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.storage.homes.run_files import genesis_in
@@ -33,6 +33,7 @@ def equivocators(run: Home, genesis: Genesis) -> set[str]:
         run: the home with the files of this network's run.
     """
     networks = {genesis.network.hex(), None if genesis.previous is None else genesis.previous.network}
+    networks |= {one.network.hex() for one in replaced_networks(run, genesis)}  # An upgrade may take several steps.
     names = {member.public_key: member.name for member in genesis.members}
     convictions = _convictions(run, genesis)
     keys = (member.public_key for member, proof in convictions if proof.first.header.network.hex() in networks)

@@ -19,20 +19,24 @@ from p2pnode.system.network_name import network_name
 def upgrade(home: Home, genesis: Genesis, log: Log) -> Genesis:
     """Upgrades the present run if it is outdated and unfinished, and returns its genesis. The caller holds the lock.
 
-    A crash leaves the home in the old network or in the new one.
+    A crash leaves the home in the old network, in the new one, or in an outdated one between them.
 
     Raises:
         ConfigError: if today's rules do not cover the network, or the upgrade would lose private rounds.
         DiskError: if the disk fails.
     """
+    reason = None
     while genesis.is_outdated and not ended_outdated(home, genesis):
         following = genesis.upgraded()
-        reason = _what_changes(genesis, following)  # It resolves the new rule, so it fails before any file changes.
+        # This resolves the new rule, so it fails before any file changes.
+        reason = reason or _what_changes(genesis, following.up_to_date)
         _require_saved(home, genesis)
         keep_last_model(home, genesis)
         _approve_again(home, genesis, following)
         leave(home, genesis, following)
-        log.warning("run upgraded", code="run.upgraded", reason=reason)
+        if not following.is_outdated:
+            log.warning("run upgraded", code="run.upgraded", reason=reason)
+            reason = None
         genesis = latest_genesis(home, following)
     return genesis
 
@@ -75,7 +79,7 @@ def _approve_again(home: Home, old: Genesis, new: Genesis) -> None:
 
 def _what_changes(old: Genesis, new: Genesis) -> str:
     before, after = (one.resolved_recipe.exchanges[0].rule for one in (old, new))
-    rule = "today's arithmetic" if before == after else f"the rule {after}, in place of {before}"
+    rule = f"today's arithmetic of the rule {after}" if before == after else f"the rule {after}, in place of {before}"
     if new.resolved_recipe.judges_work and not old.resolved_recipe.judges_work and new.recipe.name == "consensus":
         rule += ", for which each site also sends its opinions of the others"
     return (

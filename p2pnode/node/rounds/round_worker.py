@@ -159,7 +159,7 @@ class RoundWorker(Worker):
             self.model_step = self.saved_step = checkpoint.step
         # Without privacy the members train those rounds again, from a checkpoint that more of them have in common.
         if (takeover := self.replica.takeover) and self.replica.awaits_takeover and genesis.training.privacy:
-            self.replica.replay(unsaved_updates(home, str(genesis.replaced_network), takeover.position.step))
+            self.replica.replay(unsaved_updates(home, genesis, takeover.position.step))
             self.model_step = takeover.position.step
         self.first_step = max(genesis.first_step, self.model_step)
 

@@ -9,7 +9,7 @@ from p2pnode.node.repetition import has_only_masks
 from p2pnode.node.rounds.learning import COPIED
 from p2pnode.node.rounds.payloads import recover
 from p2pnode.node.runtime.startup.member import AdmittedMember
-from p2pnode.node.runtime.startup.unsaved_work import unsaved_rounds
+from p2pnode.node.runtime.startup.unsaved_work import crashed_network
 from p2pnode.protocols.rounds.effects import Kept
 from p2pnode.storage.checkpoint import Checkpoint, Outbox, Unusable, load_checkpoint
 from p2pnode.storage.homes.run_changes import paused_networks
@@ -60,10 +60,8 @@ def open_stores(member: AdmittedMember) -> Stores:
         from p2pnode.node.rounds.masked.earlier_sums import earlier_sums  # Other networks never load the masks.
 
         sums = earlier_sums(home, member.genesis)
-    replaced = member.genesis.replaced_network if member.genesis.training.privacy else None
-    round_log = RoundLog(
-        home.rounds, network, unusable, replaced if replaced and unsaved_rounds(home, replaced) else None
-    )
+    replayed = crashed_network(home, member.genesis) if member.genesis.training.privacy else None
+    round_log = RoundLog(home.rounds, network, unusable, replayed)
     kept = recover(round_log)
     signer = DurableSigner(member.key, home.journal, network, paused_networks(home))
     kept = replace(kept, unsigned=signer.unsigned_steps.get(network, 0))

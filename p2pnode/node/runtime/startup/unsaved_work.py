@@ -14,6 +14,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import WireError
 from p2pnode.network.codec import decode_kept
+from p2pnode.node.membership.decisions import replaced_networks
 from p2pnode.node.rounds.payloads import OWN_UPDATE, PEER_UPDATE, VOTES
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.ballots import Votes
@@ -41,10 +42,17 @@ def unsaved_rounds(home: Home, network: str) -> dict[int, Choice]:
     return {step: decision.change for step, decision in decided if decision is not None and step >= saved}
 
 
-def unsaved_updates(home: Home, network: str, first_step: int) -> Iterator[dict[PeerId, Payload]]:
+def crashed_network(home: Home, genesis: Genesis) -> str | None:
+    """Returns the network with such rounds that this one replaces, by one step of upgrade or by several."""
+    networks = (one.network.hex() for one in replaced_networks(home, genesis))
+    return next((network for network in networks if unsaved_rounds(home, network)), None)
+
+
+def unsaved_updates(home: Home, genesis: Genesis, first_step: int) -> Iterator[dict[PeerId, Payload]]:
     """Yields the decided payloads of each of those rounds from this step on, as far as the log has them all."""
-    if not (rounds := unsaved_rounds(home, network)):
+    if (network := crashed_network(home, genesis)) is None:
         return
+    rounds = unsaved_rounds(home, network)
     records = (record for kind in (PEER_UPDATE, OWN_UPDATE) for _, record in read_records(home.rounds, kind))
     payloads = {record.digest: record.data[PREFIX_BYTES:] for record in records if record.slot.step in rounds}
     for step in count(first_step):
