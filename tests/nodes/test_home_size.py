@@ -74,7 +74,7 @@ def test_large_model_stays_within_twelve_times_its_bytes_as_planned(tmp_path, mo
     results([started(Loop(model, seed).run, home) for seed, home in enumerate(homes)])
     recipe = Genesis.load(homes[0].genesis).resolved_recipe
     planned = footprint(recipe, 5, rounds, 2**18, homes[0].start.stat().st_size)
-    assert max(found) <= 12 * 2**20 + 2 * judge_bytes(2**18, 5)  # Each checkpoint has the sketches.
+    assert max(found) <= 12 * 2**20 + 2 * judge_bytes(2**18, 5)  # Each checkpoint has the judge.
     assert planned.disk_peak_bytes == pytest.approx(max(found), rel=0.1)
 
 

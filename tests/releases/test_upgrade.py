@@ -93,7 +93,7 @@ def test_run_goes_on_where_it_stopped_and_ends_as_well(homes, frozen, call, rele
 @pytest.mark.parametrize(("release", "network"), [("d84338d4", "adam"), ("485df072", "judged")])
 def test_node_never_shares_a_network_with_its_earlier_release(frozen):
     """A link needs equal hashes, and the earlier release refuses a genesis with a revision above its own."""
-    old, new = Genesis.load(frozen / "genesis.json"), make(Home(frozen / "a")).genesis
+    old, new = Genesis.load(frozen / "genesis.json"), opened(Home(frozen / "a"))
     assert new.recipe.revision > 9
     assert other_network_error(old.network, new).code == "link.not-upgraded"
 

@@ -37,6 +37,7 @@ from p2pnode.node.runtime.model_checks import (
     loss_failure,
     weights_failure,
 )
+from p2pnode.node.runtime.startup.judge_secret import judge_secret
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.outputs.account import AccountJson
@@ -47,8 +48,6 @@ from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
 from p2pnode.training.rehearsal import require_no_memory
 from p2pnode.training.trainer import Trainer
-
-_JUDGE_PURPOSE = "p2pnode account of work"
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,8 +155,7 @@ class Worker(ABC):
         self._phases = context.phases
         self._history = history
         self._names = [one.name for one in genesis.members]
-        self._secret = context.member.key.secret(_JUDGE_PURPOSE, genesis.first_network)
-        """The node's judge chooses by this what it examines, so no peer may know it."""
+        self._secret = judge_secret(genesis, config.name, context.member.key)
         self._account_terms = AccountTerms.of(genesis, config)
         self._log = log
         self._on_step = context.on_step

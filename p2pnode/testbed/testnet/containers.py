@@ -13,6 +13,7 @@ from typing import ClassVar, Self
 
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec
+from p2pnode.node.runtime.startup.judge_secret import SEEDED_NETWORK
 from p2pnode.testbed.testnet.perturbations import Kind
 from p2pnode.testbed.testnet.provider import (
     NodeView,
@@ -111,8 +112,8 @@ class ContainerProvider(Provider):
         limits = [*_SANDBOX, "--security-opt=label=disable", *self._user]
         attack = ["--attack", ",".join(order["attacks"]), "--accomplices", ",".join(order["liars"])]
         # Without --pull=never, an engine downloads an image of that name if ours was removed meanwhile.
-        run = [self._tool, "run", "--rm", "--pull=never", *identity, *network, port, *limits, *mounts, self._image]
-        command = [*run, "run", _HOME, *(attack if order["attacks"] else [])]
+        run = [self._tool, "run", "--rm", "--pull=never", *identity, *network, port, *limits, *mounts]
+        command = [*run, f"--env={SEEDED_NETWORK}", self._image, "run", _HOME, *(attack if order["attacks"] else [])]
         stop = [self._signalling(name, number) for number in ("SIGTERM", "SIGCONT")]
         return {"name": name, "home": order["home"], "command": command, "stop": stop}
 

@@ -45,6 +45,7 @@ from p2pnode.network.relay.service import save_url
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.membership.equivocators import stored_proofs
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network, toml_entries
+from p2pnode.node.runtime.startup.judge_secret import SEEDED_NETWORK
 from p2pnode.outputs.history import as_history
 from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.outputs.status import ProofJson, as_status
@@ -332,14 +333,19 @@ class Testnet:
     @asynccontextmanager
     async def _forking(self) -> AsyncIterator[asyncio.StreamReader]:
         """Run the fork server. It ends every node when its standard input ends, so also when this process is killed."""
+        assert self.genesis is not None
         exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
+        variables = {
+            "no_proxy": f"{exempt},{self.plan.provider.host}/24".lstrip(","),
+            SEEDED_NETWORK: self.genesis.members[0].public_key,
+        }
         self._fork_server = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
             "p2pnode.testbed.testnet.fork_server",
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            env=os.environ | {"no_proxy": f"{exempt},{self.plan.provider.host}/24".lstrip(",")},
+            env=os.environ | variables,
             start_new_session=True,  # Ctrl-C reaches only this process, which then stops the nodes cleanly
         )
         assert self._fork_server.stdout is not None
