@@ -18,7 +18,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.machines import require_linux
-from tests.running_nodes import run_homes
+from tests.running_nodes import model, run_homes
 
 PATIENCE_S = 240.0  # only for failing tests
 
@@ -165,6 +165,19 @@ def test_testnet_of_consensus_certifies_one_model_under_attack(tmp_path, call, w
     assert summary["disagreement"] == 0
     assert call("export", out / "node0", tmp_path / "model.safetensors")[0] == 0
     assert call("verify-model", tmp_path / "model.safetensors", "--genesis", out / "genesis.json")[0] == 0
+
+
+@pytest.mark.long
+def test_calm_testnet_of_consensus_repeats_its_model(tmp_path, warm):
+    """Among unlike sites, the judges' secrets change their opinions, and so the model."""
+    options = ["--recipe", "consensus", "--nodes", 5, "--byzantine", 0, "--f", 1, "--alpha", 0.3, "--steps", 30]
+
+    def trained(out):
+        with running_testnet(out, *options, "--seed", 1, "--patience", 30) as process:
+            summary_of(process, out)
+        return model(Home(out / "node0")).tobytes()
+
+    assert trained(tmp_path / "first") == trained(tmp_path / "second")
 
 
 @pytest.mark.long
