@@ -8,13 +8,12 @@ from torch import nn
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe
-from p2pnode.defence.stages.judge import judge_bytes
 from p2pnode.node.runtime import worker
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds import sequence
 from p2pnode.protocols.rounds.transfers import retention
 from p2pnode.storage import round_log
-from p2pnode.testbed.planning.footprint import footprint
+from p2pnode.testbed.planning.footprint import folded_bytes, footprint
 from p2pnode.updates.payload import UpdateFormat
 from tests.loopback import PATIENCE_S
 from tests.loops import Loop, homes_for, results, started
@@ -74,7 +73,7 @@ def test_large_model_stays_within_twelve_times_its_bytes_as_planned(tmp_path, mo
     results([started(Loop(model, seed).run, home) for seed, home in enumerate(homes)])
     recipe = Genesis.load(homes[0].genesis).resolved_recipe
     planned = footprint(recipe, 5, rounds, 2**18, homes[0].start.stat().st_size)
-    assert max(found) <= 12 * 2**20 + 2 * judge_bytes(2**18, 5)  # Each checkpoint has the judge.
+    assert max(found) <= 12 * 2**20 + 2 * folded_bytes(2**18, 5)  # Each checkpoint has the judge.
     assert planned.disk_peak_bytes == pytest.approx(max(found), rel=0.1)
 
 
@@ -122,4 +121,4 @@ def test_late_member_catches_up_with_peers_that_have_dropped_its_round(tmp_path,
 def test_billion_parameters_need_more_than_twelve_models_only_for_a_single_round(codec, moments, nodes, models):
     recipe, model = build_recipe("consensus", Committee(nodes, 1), codec=codec), 4 * 10**9
     peak = footprint(recipe, nodes, 100, 10**9, model, moments * model or None).disk_peak_bytes
-    assert peak <= models * model + 50 * 2**20
+    assert peak <= models * model + 2 * folded_bytes(10**9, nodes) + 2**20

@@ -3,11 +3,12 @@
 `scripts/bench loops` and `scripts/bench disk` compare the forecasts for `consensus` with measurements.
 """
 
+import math
 from dataclasses import dataclass
 
 from p2pnode.arrays.vectors import wire_bytes
 from p2pnode.config.recipe import Recipe
-from p2pnode.defence.stages.judge import judge_bytes
+from p2pnode.defence.stages.fold import COLUMNS, ROWS
 from p2pnode.defence.stages.leaving_out import SAMPLED
 from p2pnode.defence.stages.work import WINDOWS
 from p2pnode.node.rounds.learning import default_log_bytes
@@ -80,7 +81,7 @@ def footprint(
         memory += 2 * model * recipe.judges_work  # The outward limit holds the last model, and its own result.
         kept = saving = between = min(steps, 1 + recipe.retained_steps) * slots * vector + closing * model
     else:
-        judged = judge_bytes(parameters, nodes) * recipe.judges_work
+        judged = folded_bytes(parameters, nodes) * recipe.judges_work
         scheme = scheme_of(recipe, Committee(nodes, 0), parameters)  # no size depends on f
         updates = nodes * (scheme or UpdateFormat(recipe.consensus.codec, parameters)).nbytes
         state = model * (2 if recipe.consensus.outer_momentum else 1) + model * keep_best
@@ -103,6 +104,14 @@ def footprint(
     final = running + kept + final_bytes
     peak = max(final + final_bytes, running + saving + checkpoint, running + between)
     return Footprint(LIBRARY_BYTES + memory + judged - cold, final, peak, cold)
+
+
+def folded_bytes(parameters: int, nodes: int) -> int:
+    """Estimates the state of a judge of `consensus`, which grows with the number of the model's matrices.
+
+    Usual models have about √parameters / 200 of them: 24 in a transformer of 23 million, and 170 in one of 1.2 billion.
+    """
+    return 4 * (nodes + 2 + 2 * COLUMNS // ROWS) * min(parameters, math.isqrt(parameters) * ROWS * COLUMNS // 200)
 
 
 def _logged_rounds(steps: int, round_bytes: int, room: int, state_bytes: int) -> tuple[int, int, int]:

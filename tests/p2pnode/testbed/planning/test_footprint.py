@@ -1,12 +1,16 @@
 """The forecast of memory follows what a node keeps in files."""
 
+import math
+
 import pytest
 
 from p2pnode.config.recipe import build_recipe
+from p2pnode.defence.stages.fold import Fold
+from p2pnode.defence.stages.judge import Judge
 from p2pnode.defence.stages.leaving_out import SAMPLED
 from p2pnode.defence.stages.work import WorkAccounts
 from p2pnode.protocols.committee import Committee
-from p2pnode.testbed.planning.footprint import footprint
+from p2pnode.testbed.planning.footprint import folded_bytes, footprint
 
 
 def models(millions, nodes, **options):
@@ -35,3 +39,16 @@ def test_forecast_for_trimmed_counts_only_the_coordinates_that_its_judge_samples
     accounts = WorkAccounts(10**6, SAMPLED, "abcdefg")
     measured = sum(array.nbytes for array in accounts.state().values())
     assert saved_bytes("judged-trimmed-mean") - saved_bytes("rotated-trimmed-mean") == pytest.approx(measured, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    "shapes",
+    [
+        [(100, 784), (100,), (10, 100), (10,)],
+        [(8000, 512), *[(1536, 512), (512, 512), (2048, 512), (512, 2048)] * 6],
+        [(32000, 2048), *([(2048, 2048)] * 4 + [(5632, 2048)] * 3) * 22],
+    ],
+)
+def test_forecast_for_consensus_is_near_the_state_of_its_judge(shapes):
+    measured = sum(array.nbytes for array in Judge(Fold(shapes, b""), "abcde", 0).state().values())
+    assert folded_bytes(sum(map(math.prod, shapes)), 5) == pytest.approx(measured, rel=0.2)
