@@ -4,6 +4,8 @@ The input vectors are called rows. `aggregate_with_info` finds the rule in `regi
 `rules`. That function uses the compiled `kernels` where they fit, and torch otherwise.
 """
 
+from __future__ import annotations  # so that `inspect.signature` needs none of the types that load torch
+
 import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -5,6 +5,7 @@ ends. Each member finds the file through its own `node.toml`, and refuses the ge
 """
 
 import inspect
+from annotationlib import Format
 from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
@@ -35,7 +36,9 @@ def load_own(reference: str) -> Rule:
             code="rule.not-in-a-file",
         )
     function = import_object(reference, "rule")
-    given = list(inspect.signature(function).parameters.values())[1:] if inspect.isfunction(function) else None
+    given = None
+    if inspect.isfunction(function):
+        given = list(inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.values())[1:]
     if given is None or any(one.name not in ARGUMENTS and one.default is one.empty for one in given):
         raise ConfigError(
             f"rule = {reference!r}: no function that p2pnode can call",

@@ -1,5 +1,7 @@
 """Rules and pre-aggregations as data: names, parameters, bounds and kernels. Imports no torch."""
 
+from __future__ import annotations  # so that `inspect.signature` needs none of the types that load torch
+
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial, reduce

@@ -80,6 +80,7 @@ def flatten_options(command: Callable[..., None]) -> Callable[..., None]:
     flat += [HELP_ALL] * (len(flat) > OPTIONS_IN_ONE_PANEL)
     keywords = [one.replace(kind=inspect.Parameter.KEYWORD_ONLY) for one in flat]
     flattened.__signature__ = signature.replace(parameters=keywords)  # type: ignore[attr-defined]
+    flattened.__annotations__ = {one.name: one.annotation for one in keywords}  # typer prefers these
     return flattened
 
 

@@ -15,7 +15,7 @@ FLOOR, FLOOR_AMONG_COLLUDERS = 0.2, 0.05
 """`balance_floor` if a genesis states none, and that of a new one of consensus with f ≥ 2. A site votes against the
 classes that it lacks by this weight. So honest updates oppose each other, and colluders need only tip the scales."""
 
-type ClassShares = (
+ClassShares = (
     Literal["agreed", "equal"]
     | Annotated[
         tuple[Annotated[float, Field(gt=0, le=1e15)], ...], Field(min_length=2, max_length=CLASSES_MAX, strict=False)

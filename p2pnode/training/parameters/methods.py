@@ -8,6 +8,7 @@ it never makes torch's call. So the node keeps two rules:
   `train(mode)` that keeps BatchNorm frozen, and pass over any other. They do not rely on an override to return `self`.
 """
 
+from annotationlib import Format
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from inspect import Parameter, signature
@@ -72,7 +73,7 @@ def _fits(method: object, name: str, call: _Arguments) -> bool:
     if not callable(method):
         return False
     try:
-        taken = signature(method)
+        taken = signature(method, annotation_format=Format.FORWARDREF)
         taken.bind(*call[0], **call[1])
     except TypeError:
         return False

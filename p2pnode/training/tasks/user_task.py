@@ -5,6 +5,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
@@ -347,7 +348,7 @@ def unwrapped(module: nn.Module) -> nn.Module:
 def _require_no_arguments(make: Callable[..., object]) -> None:
     try:
         with suppress(ValueError):  # A function of an extension may have no signature.
-            inspect.signature(make).bind()
+            inspect.signature(make, annotation_format=Format.FORWARDREF).bind()
     except TypeError as error:
         raise ConfigError(
             f"model: p2pnode calls it without arguments to make the module, but it is {error}",
@@ -364,7 +365,7 @@ def _loaded(given: object, data_dir: Path | None) -> object:
     if not callable(given):
         return given
     with _same_draws():
-        parameters = list(inspect.signature(given).parameters.values())
+        parameters = list(inspect.signature(given, annotation_format=Format.FORWARDREF).parameters.values())
         if not parameters or (data_dir is None and parameters[0].default is not parameters[0].empty):
             return given()
         try:

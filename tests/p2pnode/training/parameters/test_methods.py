@@ -47,6 +47,7 @@ def flat(model):
     [
         "def train(self, x, y): never()",
         "def train(self): never()",
+        "def train(self, x: OnlyForTypeCheckers, y): never()",
         "def train(self, loader): never()",
         "def train(self, epochs=10): never()",
         "def train(self, data=None): never()",

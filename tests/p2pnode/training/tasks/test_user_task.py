@@ -187,3 +187,14 @@ def test_one_relative_name_means_another_task_in_another_folder(tmp_path, monkey
         monkeypatch.chdir(folder)
         built.append(built_own("code_of_mine.py:a_task", tmp_path / "given"))
     assert built[0] is not built[1] is built_own(f"{folder}/code_of_mine.py:a_task", tmp_path / "given")
+
+
+def test_annotations_of_the_users_functions_are_not_evaluated():
+    def model() -> OnlyForTypeCheckers:  # noqa: F821
+        return nn.Linear(2, 3)
+
+    def data(folder: OnlyForTypeCheckers = None):  # noqa: F821
+        return X, Y
+
+    user_task._require_no_arguments(model)
+    assert user_task._loaded(data, None)[0] is X
