@@ -130,7 +130,8 @@ def test_init_container_has_the_exit_code_of_its_command(tmp_path, container, co
 
 
 def test_command_without_a_handler_ends_on_sigterm_as_the_first_process_of_a_container():
-    waiting = "lambda: (print(flush=True), time.sleep(1e6))"
+    # Python handles a signal that comes just before a sleep only after it.
+    waiting = "lambda: (print(flush=True), [time.sleep(0.01) for _ in range(10**6)])"
     script = f"import time, p2pnode.__main__ as entry; entry.prepare_libraries = {waiting}; entry.main()"
     assert exit_code_after_sigterm([sys.executable, "-c", script]) == 128 + signal.SIGTERM
 

@@ -215,6 +215,7 @@ EXEMPT = {
         "p2pnode/defence/stages/leaving_out.py _next_to_largest",
         "p2pnode/defence/stages/outward.py OutwardLimit.__init__",
         "p2pnode/defence/stages/growth.py GrowthCap.shortened",
+        *(f"p2pnode/defence/stages/work.py WorkAccounts.{method}" for method in ("_enter", "_judge")),
         "p2pnode/training/optimizers/common_epoch.py CommonEpoch.length",
         "p2pnode/node/rounds/scores/claims.py is_better",
         "p2pnode/node/rounds/newton/plain.py PlainNewtonSection._aggregate",
