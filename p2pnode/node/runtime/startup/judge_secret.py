@@ -17,6 +17,6 @@ _PURPOSE = "p2pnode account of work"
 
 def judge_secret(genesis: Genesis, name: str, key: NodeKey) -> bytes:
     """Returns the secret of this member for the whole run. Outside a testnet, no peer can know it."""
-    if os.environ.get(SEEDED_NETWORK) in (member.public_key for member in genesis.members):
+    if os.environ.get(SEEDED_NETWORK) in {member.public_key for member in genesis.members}:
         return f"{genesis.seed} {name}".encode()
     return key.secret(_PURPOSE, genesis.first_network)
