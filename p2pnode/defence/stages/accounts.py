@@ -29,7 +29,7 @@ _UNIT = 2**40
 """`weight_cap` takes whole numbers, so it gets the weights in this many parts."""
 
 _REPORTED_BELOW = 0.5
-"""Honest sites often lose a little weight. The record has only the rounds in which a member kept less than this."""
+"""Honest sites often lose a little weight. The record has only the rounds whose verdict is below this."""
 
 _ROWS = _CAUSE, _LOST, _ROUNDS, _LOST_IN_ALL, _OWNER = range(5)
 """The rows of the table. They hold the index of the last cause; the share of the weight that the last round took, the
@@ -124,7 +124,7 @@ class Accounts:
     def enter(self, members: Sequence[PeerId], factors: Array, verdicts: Codes) -> None:
         """Enters the factor that a round had on each of its members, and the verdict that has led to it."""
         self._table[:] = self._in_order()
-        own, is_reported = self._table[:, members], factors < _REPORTED_BELOW
+        own, is_reported = self._table[:, members], (factors_of(verdicts) < _REPORTED_BELOW) & (factors < 1)
         own[_CAUSE] = np.where(is_reported, verdicts % 2**_CAUSE_BITS, own[_CAUSE])
         own[_LOST] = is_reported * (1 - factors)
         own[_ROUNDS] += is_reported

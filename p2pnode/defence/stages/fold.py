@@ -102,7 +102,7 @@ def _matrices(shapes: Shapes) -> list[tuple[int, int]]:
     matrices = []
     for shape in shapes:
         size, width = math.prod(shape), math.prod(shape[1:])
-        if size > ROWS * COLUMNS and width in (1, size):
+        if size > ROWS * ROWS and width in (1, size):
             matrices += [(size // COLUMNS, COLUMNS), (size % COLUMNS, 1)]
         elif size:
             matrices.append((size // width, width))

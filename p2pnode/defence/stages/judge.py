@@ -9,9 +9,9 @@ in every round. So a judge takes four more measures of each member's clipped pul
 - Their *sway*: the part along the round's aggregate, with which an attacker cancels or steers it.
 - Their *drift*: the length of their mean over the whole run. Much of an honest pull is noise, which does not add up.
 
-Each limit follows from the measure of a usual member. A factor shortens a pull to its limit, and only work costs more.
-So a site that an attacker holds back keeps the force of a usual member. Each judge has its own secret `Fold`, and its
-own rounding. Only the `verdict` on the stated opinions is common to all nodes.
+Each limit follows from the measure of a usual member. A factor shortens a pull to its limit. Only work and sway
+cost more, so a site that an attacker holds back keeps the force of a usual member. Each judge has its own secret
+`Fold`, and its own rounding. Only the `verdict` on the stated opinions is common to all nodes.
 """
 
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ from p2pnode.aggregation.reproducible import Array, clipping
 from p2pnode.arrays.vectors import Vector
 from p2pnode.defence.stages.accounts import FACTOR_MIN, opinions_of
 from p2pnode.defence.stages.axes import Axes
-from p2pnode.defence.stages.fold import COLUMNS, ROWS, Fold
+from p2pnode.defence.stages.fold import ROWS, Fold
 from p2pnode.defence.stages.judge_state import JudgeState
 from p2pnode.defence.updates import Pulls
 from p2pnode.protocols.header import PeerId
@@ -51,16 +51,8 @@ _MAGNITUDE_MAX = 1e15
 
 _SMALLEST = float(np.finfo(np.float32).tiny)
 
-_USUAL_MATRICES = 32
-"""A transformer of 20 million parameters has about so many."""
-
 _OF_MEMBER = _ROUNDS, _LENGTH, _SWAY = range(3)
 _OF_RUN = _ALL_ROUNDS, _OWN_ROUNDS, _USUAL_PULL, _AGGREGATE = range(4)
-
-
-def judge_bytes(length: int, members: int) -> int:
-    """Estimates the memory of a judge, for a model of `length` parameters whose shapes are not known."""
-    return 4 * (members + 2 + 2 * COLUMNS // ROWS) * min(length, _USUAL_MATRICES * ROWS * COLUMNS)
 
 
 class _Groups:
@@ -86,6 +78,8 @@ class Judge(JudgeState):
 
     def __init__(self, fold: Fold, names: Sequence[str], me: PeerId) -> None:
         self._fold, self._names, self._me = fold, names, me
+        self._chance = ROWS / max(1, fold.width)
+        """Among few numbers, an honest pull has much work and sway by chance. This number widens their limits."""
         self._axes = [Axes(stack) for stack in fold.stacks]
         self._own_update = np.zeros(fold.width, np.float32)
         self._means = np.zeros((1 + len(names), fold.width), np.float32)
@@ -102,23 +96,23 @@ class Judge(JudgeState):
         """Enters a round, and changes the opinions of its members."""
         members, f = [*pulls.updates.members], pulls.updates.f
         rows = self._fold.of(pulls.updates).clip(-_MAGNITUDE_MAX, _MAGNITUDE_MAX)
+        if self._me in members:
+            self._learn_axes(rows[members.index(self._me)])
         aggregate = pulls.weights.astype(np.float32) @ rows
         rows -= aggregate
         rows *= pulls.kept.astype(np.float32)[:, None]
-        if self._me in members:
-            self._learn_axes(aggregate + rows[members.index(self._me)])
 
-        own, run, plain = self._of_members[members], self._of_run, _lengths(rows)
+        own, run = self._of_members[members], self._of_run
         own[:, _ROUNDS] += 1
         run[_ALL_ROUNDS] += 1
-        run[_USUAL_PULL] += (_median(plain) - run[_USUAL_PULL]) / run[_ALL_ROUNDS]
+        run[_USUAL_PULL] += (_median(_lengths(rows)) - run[_USUAL_PULL]) / run[_ALL_ROUNDS]
         means = self._entered_means(members, aggregate, rows, own[:, _ROUNDS])
-        groups = _Groups(means[1:], f)
+        of_round, of_run = _Groups(rows, f), _Groups(means[1:], f)
         factors = (
-            self._by_length(own, rows, _Groups(rows, f)),
-            self._by_work(means, groups, f),
-            self._by_sway(own, rows, aggregate, np.sort(plain)[-1 - f], f),
-            self._by_drift(own, groups(_lengths(means[1:]))),
+            self._by_length(own, rows, of_round),
+            self._by_work(means, of_run),
+            self._by_sway(own, rows, aggregate, of_round, f),
+            self._by_drift(own, of_run(_lengths(means[1:]))),
         )
         self._of_members[members], self._opinions[members] = own, opinions_of(np.stack(factors))
 
@@ -148,7 +142,7 @@ class Judge(JudgeState):
         own[:, _LENGTH] += (entry - own[:, _LENGTH]) / np.minimum(own[:, _ROUNDS], RECENT_ROUNDS)
         return clipping(np.sqrt(own[:, _LENGTH]), JUDGE_ROOM)
 
-    def _by_work(self, means: Vector, groups: _Groups, f: int) -> Array:
+    def _by_work(self, means: Vector, groups: _Groups) -> Array:
         """Only a member's gains count against it, but the usual work has the losses too.
 
         The peers of a site that wins its classes back all lose. By their gains alone, that site would have no room.
@@ -157,16 +151,18 @@ class Judge(JudgeState):
         products = np.hstack([axes.products(means) for axes in self._axes])
         way, work = products[0], products[1:]
         limit = JUDGE_ROOM * _median(groups(_lengths(work))) + LEAD * len(work) * float(_lengths(way))
+        limit += self._chance**2 * _median(_lengths(means[1:])) * float(_lengths(means[0]))
         return np.square(clipping(groups(_lengths(work.clip(0))), limit))
 
-    def _by_sway(self, own: Array, pulls: Vector, aggregate: Vector, radius: float, f: int) -> Array:
+    def _by_sway(self, own: Array, pulls: Vector, aggregate: Vector, groups: _Groups, f: int) -> Array:
         """The unit is the radius. The limit includes the aggregate's length, since a slow site pulls back that far."""
-        run, length = self._of_run, float(_lengths(aggregate))
+        run, length, radius = self._of_run, float(_lengths(aggregate)), float(np.sort(_lengths(pulls))[-1 - f])
         if length and radius:
-            entry = np.minimum(np.abs(pulls @ aggregate) / np.float64(length * radius), 1)
+            entry = groups(np.minimum(np.abs(pulls @ aggregate) / np.float64(length * radius), 1))
             own[:, _SWAY] += (entry - own[:, _SWAY]) / np.minimum(own[:, _ROUNDS], RECENT_ROUNDS)
             run[_AGGREGATE] += (min(length / radius, 1) - run[_AGGREGATE]) / min(run[_ALL_ROUNDS], RECENT_ROUNDS)
-        return clipping(own[:, _SWAY], JUDGE_ROOM * np.sort(own[:, _SWAY])[-1 - f] + run[_AGGREGATE])
+        limit = JUDGE_ROOM * np.sort(own[:, _SWAY])[-1 - f] + run[_AGGREGATE] + np.sqrt(self._chance)
+        return np.square(clipping(own[:, _SWAY], limit))
 
     def _by_drift(self, own: Array, drifts: Array) -> Array:
         head_start = clipping(drifts * own[:, _ROUNDS], HEAD_START * self._of_run[_USUAL_PULL])

@@ -294,7 +294,7 @@ class Judge:
         self.P[i] += (z - self.P[i]) / self.ti[i, None]
         self.R += (mid(norm(z, axis=1)) - self.R) / self.t
         if self.me in members:
-            self.learn(g + z[members.index(self.me)])
+            self.learn(x[members.index(self.me)])
 
         recent = np.minimum(self.ti[i], K.RECENT_ROUNDS)
         lengths = np.sqrt(self.products(z, z) @ np.concatenate([weights for _, weights in self.axes]))
@@ -304,12 +304,14 @@ class Judge:
         gains, whole, drift = (group_pull(norm(v, axis=1), self.P[i], f) for v in (work.clip(0), work, self.P[i]))
         r = hi(f + 1, norm(z, axis=1))
         if r * norm(g) > 0:
-            self.S[i] += (np.minimum(1, abs(z @ g) / (r * norm(g))) - self.S[i]) / recent
+            self.S[i] += (group_pull(np.minimum(1, abs(z @ g) / (r * norm(g))), z, f) - self.S[i]) / recent
             self.A += (min(1, norm(g) / r) - self.A) / min(self.t, K.RECENT_ROUNDS)
+        kappa = K.ROWS / len(g)
+        by_chance = kappa**2 * mid(norm(self.P[i], axis=1)) * norm(self.G)
         self.factors[:, i] = [
             cut(np.sqrt(self.L[i]), K.JUDGE_ROOM),
-            cut(gains, K.JUDGE_ROOM * mid(whole) + K.LEAD * q * norm(way)) ** 2,
-            cut(self.S[i], K.JUDGE_ROOM * hi(f + 1, self.S[i]) + self.A),
+            cut(gains, K.JUDGE_ROOM * mid(whole) + K.LEAD * q * norm(way) + by_chance) ** 2,
+            cut(self.S[i], K.JUDGE_ROOM * hi(f + 1, self.S[i]) + self.A + math.sqrt(kappa)) ** 2,
             cut(drift, np.maximum(K.JUDGE_ROOM * mid(drift), K.HEAD_START * self.R / self.ti[i])),
         ]
 

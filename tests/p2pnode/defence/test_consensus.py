@@ -31,7 +31,9 @@ class Site:
 
     def __init__(self, me, model, centres, f):
         self.model, self.labels = copy.deepcopy(model), (2 * me + torch.arange(200) % 5) % CLASSES
-        self.rows = centres[self.labels] + 3 * torch.randn(200, FEATURES)
+        self.rows = (
+            centres[self.labels] + 3 * torch.randn(200, FEATURES) + 6 * torch.randn(200, 1)
+        )  # One axis is steep.
         self.rows[:, me == 0 : 2] = 0
         self.weights = [*self.model.parameters()]
         self.vector = nn.utils.parameters_to_vector(self.weights).detach()
@@ -145,7 +147,7 @@ def test_judge_that_follows_the_page_agrees_where_work_sway_and_drift_bind(n, f,
 
     def change(rows, _):
         network.spread(rows, ours, signal=0.1)
-        rows[f:] -= 0.8 * (rows[f:].mean(axis=0) - 0.1 * network.SIGNAL)
+        rows[f:] -= 0.8 * (ours.step >= 20) * (rows[f:].mean(axis=0) - 0.1 * network.SIGNAL)
         network.pulling(-rows[f:].mean(axis=0) if ours.step < 20 else network.SIGNAL)(rows, ours)
         theirs.model[:] = ours.model.vector
         theirs.advance(ours.step, dict(enumerate(rows)), stated, dict.fromkeys(range(n), 1), ours.opinions(range(n)))

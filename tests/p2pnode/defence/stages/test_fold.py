@@ -14,7 +14,7 @@ from p2pnode.updates.kernels import SPAN
 from p2pnode.updates.payload import Claim, UpdateFormat
 from tests.p2pnode.aggregation.test_gradient_sizes import whole
 
-WHOLE = ROWS * COLUMNS
+WHOLE = ROWS * ROWS
 
 LAYOUTS = {
     "scalar": [()],
@@ -94,7 +94,7 @@ def test_fold_of_random_shapes_equals_the_product_of_dense_matrices(seed):
 
 
 def test_small_matrix_stays_as_it_is():
-    rows = np.random.default_rng(0).standard_normal((3, WHOLE), np.float32)
+    rows = np.random.default_rng(0).standard_normal((3, ROWS * COLUMNS), np.float32)
     assert np.array_equal(Fold([(ROWS, COLUMNS)], b"a").of(updates_of(rows)), rows)
 
 

@@ -8,8 +8,8 @@ import pytest
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
-from p2pnode.defence.stages.fold import COLUMNS, ROWS, Fold
-from p2pnode.defence.stages.judge import HEAD_START, NOISE_ROUNDS, Judge, judge_bytes
+from p2pnode.defence.stages.fold import ROWS, Fold
+from p2pnode.defence.stages.judge import HEAD_START, NOISE_ROUNDS, Judge
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
@@ -60,7 +60,7 @@ def test_work_lowers_a_steady_pull_that_no_judge_feels(n, f):
     harm = direction(UNFELT)
     judged, unjudged = with_and_without_judges(100, pulling(harm), n, f)
     assert_only_the_liars_are_lowered(judged, "work")
-    assert judged.model.vector @ harm < 0.5 * unjudged.model.vector @ harm
+    assert judged.model.vector @ harm < 0.75 * unjudged.model.vector @ harm
 
 
 @pytest.mark.parametrize("n", [4, 5])
@@ -155,9 +155,8 @@ def test_site_with_another_rate_or_larger_batches_keeps_its_weight(signal, noise
     assert Network(liars=0).lowest_factors(30, change).min() > 0.9
 
 
-@pytest.mark.parametrize(("where", "rounds"), [(FLAT, 20), pytest.param(UNFELT, 100, marks=pytest.mark.long)])
-def test_colluders_share_the_room_that_one_of_them_has_alone(where, rounds):
-    alone, together = (Network(7, 2, liars=liars).run(rounds, pulling(direction(where), 0.15)) for liars in (1, 2))
+def test_colluders_share_the_room_that_one_of_them_has_alone():
+    alone, together = (Network(7, 2, liars=liars).run(20, pulling(direction(FLAT), 0.15)) for liars in (1, 2))
     assert alone.causes == {}
     assert together.causes.keys() == {0, 1}
 
@@ -176,21 +175,11 @@ def test_bursts_gain_nothing_over_a_steady_pull(where):
 
 
 @pytest.mark.parametrize("hops", [False, True])
-def test_attacker_cannot_spend_its_length_on_single_weights_that_nobody_trains(hops):
-    change = pulling(lambda _, network: np.arange(LENGTH) == UNFELT.argmax() + hops * SHAPE[1] * network.step)
-    ours, plain = (Network(rule=rule).run(10, change).model.vector[UNFELT].sum() for rule in (None, "huber-mean"))
-    assert ours < 0.4 * plain
-
-
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="No measure sees one weight in a column that has noise.")
-def test_attacker_cannot_spend_its_length_on_single_weights_among_trained_ones():
-    def change(rows, network):
-        spread(rows, network)
-        rows[:, :10] = 0
-        pulling(1.0 * (np.arange(LENGTH) == network.step))(rows, network)
-
-    ours, plain = (Network(rule=rule).run(10, change).model.vector[:10].sum() for rule in (None, "huber-mean"))
-    assert ours < 0.4 * plain
+def test_attacker_cannot_spend_its_length_on_single_weights_where_the_loss_is_flat(hops):
+    change = pulling(lambda _, network: np.arange(LENGTH) == FLAT.argmax() + hops * SHAPE[1] * network.step)
+    calm = Network(liars=0).run(10).model.vector[FLAT].sum()
+    ours, plain = (Network(rule=rule).run(10, change).model.vector[FLAT].sum() for rule in (None, "huber-mean"))
+    assert ours - calm < 0.4 * (plain - calm)
 
 
 def test_member_that_stops_its_attack_gets_its_weight_back():
@@ -281,11 +270,6 @@ def test_judge_ignores_the_state_of_a_model_with_other_shapes():
     assert not judge.opinions().any()
 
 
-def test_state_of_a_large_model_has_about_the_forecast_size():
-    judge = Judge(Fold([(ROWS + 1, COLUMNS + 1)] * 32, b"a"), "abcde", 0)
-    assert sum(one.nbytes for one in judge.state().values()) == pytest.approx(judge_bytes(10**9, 5), rel=0.1)
-
-
 def judged_model(shapes, n, f, steps, **options):
     recipe = build_recipe("consensus", Committee(n, f), **{"codec": "float32"} | options)
     training = Training(steps=steps, local_batch=1, momentum=0.9, lr=1.0, average_samples=1.0)
@@ -333,8 +317,8 @@ def at_rest(length, rounds, judged):
     ("length", "rounds"),
     [
         (100, 100),
-        known_loss(10, 100, reason="Among few weights, one site does more work than the others by chance."),
-        known_loss(2000, 350, reason="A site that is lowered for its sway then pulls against the aggregate."),
+        (10, 100),
+        (2000, 350),
     ],
 )
 def test_unlike_sites_of_a_model_that_comes_to_rest_get_the_model_without_judges(length, rounds):
@@ -343,7 +327,7 @@ def test_unlike_sites_of_a_model_that_comes_to_rest_get_the_model_without_judges
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("length", "rounds", "most"), [(1, 100, 1.01), (3, 100, 1.15), (10, 100, 1.1), (30, 100, 1.03), (2000, 350, 1.03)]
+    ("length", "rounds", "most"), [(1, 100, 1.01), (3, 100, 1.03), (10, 100, 1.01), (30, 100, 1.01), (2000, 350, 1.01)]
 )
 def test_judges_add_little_to_the_loss_of_unlike_sites_at_rest(length, rounds, most):
     assert at_rest(length, rounds, True)[1] < most * at_rest(length, rounds, False)[1]

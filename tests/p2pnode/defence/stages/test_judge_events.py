@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from tests.p2pnode.defence.network import FLAT, LENGTH, SHAPE, UNFELT, Network, direction, pulling
+from tests.p2pnode.defence.network import FLAT, LENGTH, SHAPE, Network, direction, pulling
 
 
 def test_site_that_comes_only_to_every_third_round_keeps_its_weight():
@@ -65,15 +65,16 @@ def test_long_good_conduct_buys_no_time_for_an_attack():
 def test_colluders_that_take_turns_lose_a_third_of_their_effect():
     def change(rows, network):
         honest = rows[network.step % 2].copy()
-        pulling(direction(UNFELT))(rows, network)
+        pulling(direction(FLAT))(rows, network)
         rows[network.step % 2] = honest
 
-    ours, plain = (Network(7, 2, rule).run(100, change).model.vector for rule in (None, "huber-mean"))
-    assert ours @ direction(UNFELT) < 2 / 3 * plain @ direction(UNFELT)
+    calm = Network(7, 2, liars=0).run(100).model.vector
+    ours, plain = (Network(7, 2, rule).run(100, change).model.vector - calm for rule in (None, "huber-mean"))
+    assert ours @ direction(FLAT) < 2 / 3 * plain @ direction(FLAT)
 
 
 def test_site_whose_inputs_are_in_the_wrong_order_is_lowered():
     def change(rows, _):
-        rows[0] = rows[0].reshape(SHAPE)[:, ::-1].ravel()
+        rows[0] = np.roll(rows[0].reshape(SHAPE), SHAPE[1] // 3, axis=1).ravel()
 
     assert Network().run(40, change).causes.keys() == {0}
