@@ -41,5 +41,5 @@ def identities(data: Any, samples: int) -> npt.NDArray[np.complex128]:  # noqa: 
         # The addresses of Intel's GPUs have high bits, beside which float64 could not tell rows apart.
         return holder.data_ptr() % 2**52 + positions * (holder.stride(0) * holder.element_size())
     if isinstance(holder, np.ndarray) and holder.strides[0]:
-        return holder.ctypes.data + positions * holder.strides[0]
+        return np.asarray(holder.ctypes.data + positions * holder.strides[0])
     return id(holder) + positions * 1j

@@ -8,7 +8,7 @@ The watch compares values on the tensors' device, and so waits for no GPU. Versi
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate, count
 from typing import Any
 
@@ -80,7 +80,7 @@ class WriteWatch:
         views, bits = self._arrays
         due = bits if self._steps < CHECKED_GAPS else bits[: self._always]
         sums = [each.sum(dtype=each.dtype) for each in due if with_checksums]
-        stack: Callable[[list[Any]], Any] = np.array if self._xp is np else torch.stack
+        stack: Any = np.array if self._xp is np else torch.stack
         return self._xp.concatenate(views), stack(sums) if sums else None
 
     def accept(self) -> None:

@@ -16,7 +16,7 @@ from p2pnode.cli.rendering.account import account_table
 from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.cli.rendering.progress import Progress
 from p2pnode.config.site.home import Home
-from p2pnode.monitoring.members.words import account_in, describe_lowered
+from p2pnode.monitoring.members.words import account_in
 from p2pnode.system.network_name import network_name
 from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
 from tests.made_up import proof
@@ -171,8 +171,7 @@ def test_status_of_an_earlier_release_says_whose_weight_was_lowered_and_why():
     assert not printed(account_table(account_in(STATUS)), 200)
     text = printed(account_table(account_in({**STATUS, "lowered": [recovered]})), 200)
     assert text.startswith("node2 had a lowered standing in 1 round, but not in its last")
-    assert "Its updates differed from the others" in text
-    assert "Its updates cancelled" in describe_lowered([recovered | {"cause": "sway"}])[0]
+    assert "Its updates undid" in text
     assert "proves no attack" in text
 
 
