@@ -237,7 +237,7 @@ def _validated(trainer: Any) -> dict[str, Any]:
     unseen: list[tuple[object, str, object]] = [
         (trainer, "callbacks", []),
         (trainer, "_logger_connector", connector),
-        (trainer, "_last_val_time", trainer._last_val_time),
+        (trainer, "_last_val_time", getattr(trainer, "_last_val_time", 0.0)),
         (trainer, "state", copy.copy(trainer.state)),
         (trainer, "should_stop", trainer.should_stop),
         (loop, "batch_progress", type(loop.batch_progress)()),
