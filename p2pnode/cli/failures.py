@@ -14,6 +14,7 @@ from p2pnode.node.endings.record import read_record
 from p2pnode.outputs.export import FailureJson
 from p2pnode.storage.homes.run_files import about, genesis_in
 from p2pnode.storage.homes.runs import Runs
+from p2pnode.system.files import exists
 
 _RUINOUS = "no better", "like a constant", "higher loss", "weights exploded", "worse than earlier", "rolled back"
 
@@ -42,12 +43,12 @@ def failure_near(network: str | None, *paths: Path) -> str | None:
 def _runs_in(folder: Path, network: str | None) -> Iterator[Home]:
     """Yields the files of each run that ends with this network, in the homes that this folder belongs to."""
     owner = Home(folder.parent.parent)
-    if folder.parent == owner.runs and owner.config.exists():
+    if folder.parent == owner.runs and exists(owner.config):
         homes = [owner]
-    elif Home(folder).config.exists():
+    elif exists(Home(folder).config):
         homes = [Home(folder)]
-    elif NetworkFolder(folder).genesis.exists():
-        homes = [home for home in map(Home, sorted(folder.iterdir())) if home.config.exists()]
+    elif exists(NetworkFolder(folder).genesis):
+        homes = [home for home in map(Home, sorted(folder.iterdir())) if exists(home.config)]
     else:
         homes = []
     for run in (run for home in homes for run in Runs(home).all if not run.entry.deleted):

@@ -12,6 +12,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.node.task_code import needs_code
 from p2pnode.storage.homes.kept_models import BEST, KeptModels, KeptScore, with_kept_model
 from p2pnode.storage.homes.run_files import genesis_in, network_of, step_of
+from p2pnode.system.files import exists
 
 Kept = Annotated[
     str | None,
@@ -61,7 +62,7 @@ def kept_for_export(files: Home, *, has_code: bool) -> str | None:
 def note_better_kept(files: Home) -> None:
     """Names the best kept model of a run without a result, unless it is the latest. A result has its verdicts."""
     index = _readable(files)
-    if index.best is not None and index.latest is not None and index.best != index.latest and not files.result.exists():
+    if index.best is not None and index.latest is not None and index.best != index.latest and not exists(files.result):
         best, latest = index.scores[index.best], index.scores[index.latest]
         text = f"step {index.best} had {best}, and step {index.latest} {latest}. For the former, add --kept best"
         print_status("[yellow]note[/]", text)

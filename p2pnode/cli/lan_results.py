@@ -19,6 +19,7 @@ from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError, disk_errors
 from p2pnode.export.trained_model import of_one_run
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
+from p2pnode.system.files import exists
 from p2pnode.system.network_name import network_name
 
 
@@ -73,7 +74,7 @@ def _copy_proofs(files: Home, out: Home) -> list[str]:
         member = proof.name.removesuffix(ending)
         genesis = files.proof_genesis(member)
         _copy(proof, out.proof(member))
-        _copy(genesis if genesis.exists() else files.genesis, out.proof_genesis(member))  # An early release kept none.
+        _copy(genesis if exists(genesis) else files.genesis, out.proof_genesis(member))  # An early release kept none.
         _print("proof", f"{out.proof(member).absolute()}: against {member}")
         checks.append(out.proof_command(member))
     return checks
@@ -81,7 +82,7 @@ def _copy_proofs(files: Home, out: Home) -> list[str]:
 
 def _check_of_model(out: Home) -> str:
     """Returns the command that verifies a signed model. For any other, it prints a digest, and returns no command."""
-    if out.model_certificate.exists():
+    if exists(out.model_certificate):
         return f"p2pnode verify-model {out.model} --genesis {out.genesis}"
     with out.model.open("rb") as model:
         digest = file_digest(model, "sha256").hexdigest()

@@ -11,6 +11,7 @@ from pathlib import Path
 from p2pnode.config.genesis import Genesis
 from p2pnode.export.contributions import AGAIN, Contributions
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, record_beside
+from p2pnode.system.files import exists
 
 
 def checked_contributions(model: Path, genesis: Genesis, certificate: Path | None = None) -> Contributions | None:
@@ -30,7 +31,7 @@ def checked_contributions(model: Path, genesis: Genesis, certificate: Path | Non
         NotCertified: if the record contradicts the certificate or the genesis.
     """
     path = record_beside(model)
-    if not path.exists():
+    if not exists(path):
         return None
     record, proof = Contributions.load(path), Certificate.load(certificate or beside(model))
     if problem := contradiction(record, proof.manifest.digest.hex(), proof.networks_from(genesis)):

@@ -23,6 +23,7 @@ from p2pnode.node.rounds.certified.certificate import beside, record_beside
 from p2pnode.node.task_code import needs_code
 from p2pnode.outputs.export import ModelJson, OnnxExportJson
 from p2pnode.sitedata.site import read_metadata
+from p2pnode.system.files import exists
 from p2pnode.training.parameters import weights
 
 if TYPE_CHECKING:
@@ -61,7 +62,7 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> OnnxExportJ
     with scratch as folder:
         file = Path(folder) / "model.safetensors"
         exported = export_from_home(home, file, source)
-        record = Contributions.load(record_beside(file)) if record_beside(file).exists() else None
+        record = Contributions.load(record_beside(file)) if exists(record_beside(file)) else None
         with disk_errors(file), file.open("rb") as stream:
             digest = hashlib.file_digest(stream, "sha256").hexdigest()
         metadata = {name: value for name, value in weights.read_metadata(file).items() if name in _KEPT_METADATA}
@@ -97,7 +98,7 @@ def _require_libraries() -> None:
 
 def _task_without_code(home: Home) -> str | None:
     """Returns the name of the home's task if the home does not know its code."""
-    if not home.genesis.exists():  # the export of the weights reports that
+    if not exists(home.genesis):  # the export of the weights reports that
         return None
     config = NodeConfig.load(home.config)
     genesis = load_genesis(home, config)

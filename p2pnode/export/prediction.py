@@ -21,6 +21,7 @@ from p2pnode.export.supported_modules import Forward, Outputs, Question
 from p2pnode.node.rounds.certified.certificate import verify_model
 from p2pnode.node.rounds.certified.unsigned_parts import remarks
 from p2pnode.sitedata.site import read_metadata
+from p2pnode.system.files import exists
 from p2pnode.system.json_text import finite
 from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.parameters import weights
@@ -80,7 +81,7 @@ def predict(
             of an adapter. A Python warning names each part that nobody signed, such as personal layers.
     """
     path = Path(model)
-    if Home(path).config.exists():
+    if exists(Home(path).config):
         raise ConfigError(
             f"{path}: a node's home, and not an exported model",
             remedy=f"name the file that `p2pnode export {path} FILE` writes",

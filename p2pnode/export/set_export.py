@@ -11,6 +11,7 @@ from p2pnode.outputs.export import ExportJson, MissingModelJson
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.run_sets import RunSet
 from p2pnode.storage.homes.runs import Runs
+from p2pnode.system.files import exists
 
 
 def export_with_set(
@@ -73,7 +74,7 @@ def _gap(runs: RunSet, name: str, home: Home) -> tuple[str, str] | None:
 
 def _export(files: Home, out: Path, source: str | None, folder: bool, compact: bool) -> tuple[str, str] | None:
     """Writes one run's model with its certificate. If that fails, it leaves no file, and returns cause and remedy."""
-    if not files.model_certificate.exists():
+    if not exists(files.model_certificate):
         return "the run has no certificate here", _FROM_A_PEER
     with disk_errors(out.parent):
         out.parent.mkdir(exist_ok=True)

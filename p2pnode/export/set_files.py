@@ -17,6 +17,7 @@ from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.node.final_weights.set_labels import SetLabel
 from p2pnode.sitedata.wording import listed
 from p2pnode.system.access import require_access
+from p2pnode.system.files import exists
 
 _PREFIX, _SUFFIX = "without-", ".safetensors"
 
@@ -72,7 +73,7 @@ def weights_in(model: Path) -> Path:
     """Returns the file with the weights of an export, which is the export itself unless it is a folder."""
     if not model.is_dir():
         return model
-    return next((model / name for name in _IN_A_FOLDER if (model / name).exists()), model / _IN_A_FOLDER[0])
+    return next((model / name for name in _IN_A_FOLDER if exists(model / name)), model / _IN_A_FOLDER[0])
 
 
 @dataclass(frozen=True)

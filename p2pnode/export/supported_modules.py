@@ -24,6 +24,7 @@ from p2pnode.node.rounds.certified import folders
 from p2pnode.node.rounds.certified.certificate import Certificate, beside
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.sitedata.statistics import Numbers, Scaler
+from p2pnode.system.files import exists
 from p2pnode.training.datasets.batches import Batch, call, map_tensors, tensors_in
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.methods import invoke, set_mode
@@ -123,7 +124,7 @@ class _Loader:
         weights.load_weights(self._module, {own[name]: stored[name] for name in stored}, folder, brought=kept.keys())
         known = self._kept_digests
         self._kept_digests = {name: known.get(name) or weights.tensor_digest(kept[name]) for name in kept}
-        if beside(folder).exists():
+        if exists(beside(folder)):
             self._compare_kept(folder, description)
 
     def _compare_kept(self, folder: Path, description: pretrained.Description) -> None:

@@ -39,7 +39,7 @@ from p2pnode.storage.homes.default_run import default_run
 from p2pnode.storage.homes.run_files import about as about_file
 from p2pnode.storage.homes.run_files import network_of, step_of
 from p2pnode.storage.homes.runs import Runs
-from p2pnode.system.files import following_umask
+from p2pnode.system.files import exists, following_umask
 from p2pnode.system.json_text import finite
 from p2pnode.training.devices import resolve_devices
 from p2pnode.training.evaluation.scoring import Evaluation
@@ -135,7 +135,7 @@ def load_from_home(home: Home, source: str | None = None, device: str = "auto") 
         checkpoint = _checkpoint(home, genesis)
         step = checkpoint.step
         trainer.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
-    if only_model or (_certificate(home, genesis) is not None and home.model.exists()):
+    if only_model or (_certificate(home, genesis) is not None and exists(home.model)):
         weights.load_weights(trainer.module, weights.read(home.model)[0], home.model)  # with the common statistics
     else:
         trainer.calibrate()
@@ -161,7 +161,7 @@ def of_one_run(home: Home, step: int | None = None) -> Home:
 
 
 def _genesis(home: Home, config: NodeConfig) -> Genesis:
-    if isinstance(home, RunHome) and not home.genesis.exists():
+    if isinstance(home, RunHome) and not exists(home.genesis):
         raise ConfigError(
             f"{home.checkpoint}: the genesis of this run was replaced before the home kept a copy",
             remedy=f"copy it from a backup or a peer to {home.genesis}",
@@ -171,7 +171,7 @@ def _genesis(home: Home, config: NodeConfig) -> Genesis:
 
 
 def _has_only_final_model(home: Home, genesis: Genesis) -> bool:
-    return not home.checkpoint.exists() and network_of(home.model) == genesis.network.hex()
+    return not exists(home.checkpoint) and network_of(home.model) == genesis.network.hex()
 
 
 def export_from_home(
@@ -197,7 +197,7 @@ def export_from_home(
 
 
 def _export_run(home: Home, out: Path, source: str | None, *, folder: bool, compact: bool) -> ExportJson:
-    if not home.genesis.exists() and isinstance(home, RunHome) and home.model.exists() and not (source or folder):
+    if not exists(home.genesis) and isinstance(home, RunHome) and exists(home.model) and not (source or folder):
         result = _export_as_stored(home, out)
         _add_best_round(result, home)
         return {**result, **export_contributions(None, out)}
@@ -237,7 +237,7 @@ def _add_best_round(result: ExportJson, home: Home) -> None:
 def _export_as_stored(home: Home, out: Path) -> ExportJson:
     """The final model of a run whose genesis is lost. Nothing can check its certificate here."""
     tensors, metadata = weights.read(home.model)
-    if weights.BASE in metadata and home.base.exists():
+    if weights.BASE in metadata and exists(home.base):
         tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
     tensors.pop(weights.BASE, None)
     weights.write_tensors(out, tensors, metadata)
@@ -253,7 +253,7 @@ def _export_as_stored(home: Home, out: Path) -> ExportJson:
 
 def _certificate(home: Home, genesis: Genesis) -> Certificate | None:
     """Returns the certificate of the home's present network. After a change, the home may still have an earlier one."""
-    found = Certificate.load(home.model_certificate) if home.model_certificate.exists() else None
+    found = Certificate.load(home.model_certificate) if exists(home.model_certificate) else None
     return found if found is not None and found.network == genesis.network.hex() else None
 
 
@@ -301,10 +301,10 @@ def _copied_final_model(home: Home, genesis: Genesis, out: Path, *, folder: bool
         return False
     tensors, metadata = weights.read(home.model)
     if folder:
-        description = pretrained.Description.load(home.description) if home.description.exists() else None
+        description = pretrained.Description.load(home.description) if exists(home.description) else None
         _write_folder(out, description, tensors, metadata, home.start)
         return True
-    if not compact and weights.BASE in metadata and home.base.exists():
+    if not compact and weights.BASE in metadata and exists(home.base):
         tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
     too_much = compact and weights.is_whole(metadata) and is_compact(home.start)
     if too_much and (proof := _certificate(home, genesis)) is not None:
@@ -318,7 +318,7 @@ def _copied_final_model(home: Home, genesis: Genesis, out: Path, *, folder: bool
 
 def _has_current_model(home: Home, genesis: Genesis) -> bool:
     """Returns whether the home has saved a final model in its present run, and has not trained on since."""
-    if not home.model.exists():
+    if not exists(home.model):
         return False
     step = step_of(home.model) if _has_only_final_model(home, genesis) else _checkpoint(home, genesis).step
     label = set_metadata(genesis)

@@ -23,6 +23,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from p2pnode.errors import ConfigError, UserCodeError
+from p2pnode.system.files import exists
 from p2pnode.system.start_directory import located
 from p2pnode.system.user_files import require_size
 
@@ -204,7 +205,7 @@ def _no_arguments(place: str) -> Iterator[None]:
 
 def package_root(file: Path) -> Path:
     """Returns the parent folder of a file's outermost Python package, or the file's folder if it is in none."""
-    return next(folder for folder in file.parents if not (folder / "__init__.py").exists())
+    return next(folder for folder in file.parents if not exists(folder / "__init__.py"))
 
 
 @cache

@@ -34,7 +34,7 @@ from p2pnode.errors import DiskError, disk_errors
 from p2pnode.findings import Finding
 from p2pnode.monitoring.levels import LEVELS, Console, Level
 from p2pnode.remedies import usual_remedy
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.network_name import network_name
 from p2pnode.system.outlet import Outlet, has_reader, send
@@ -211,7 +211,7 @@ class _File(RotatingFileHandler):
         """Saves the warnings of the oldest file, which the library then deletes. On a full disk, they are lost."""
         oldest, condensed = (_numbered(Path(self.baseFilename), number) for number in (_OLD_FILES, _OLD_FILES + 1))
         with suppress(OSError, DiskError):
-            if oldest.exists() and (text := _condensed(_lines_of(condensed, oldest), self._condensed_max)):
+            if exists(oldest) and (text := _condensed(_lines_of(condensed, oldest), self._condensed_max)):
                 replace_file(condensed, lambda fd: write_all(fd, text.encode()))
         super().doRollover()
 

@@ -22,6 +22,7 @@ from p2pnode.protocols.committee import f_after_expulsion
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import signed_steps
+from p2pnode.system.files import exists
 
 
 def admit(home: Home, config: NodeConfig, genesis: Genesis) -> list[Finding]:
@@ -45,7 +46,7 @@ def findings(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Findi
     Raises:
         JournalError: if the home's record of signatures is lost or damaged, so that it can enter no network.
     """
-    runs = Runs(home) if home.key.exists() else None
+    runs = Runs(home) if exists(home.key) else None
     run = None if runs is None else runs.of(genesis)
     yield from policy.violations(config, genesis, 0 if run is None else expelled(run.files, genesis))
     yield from _of_own_settings(config, genesis)
@@ -80,7 +81,7 @@ def weakened_by_change(
 
 def keeps_privacy_ledger(home: Home, genesis: Genesis) -> bool:
     """Returns whether the home has a privacy budget to account for, of this network or of an earlier private one."""
-    return genesis.training.privacy is not None or home.privacy.exists()
+    return genesis.training.privacy is not None or exists(home.privacy)
 
 
 def _of_own_settings(config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
@@ -111,7 +112,7 @@ def _of_history(runs: Runs, config: NodeConfig, genesis: Genesis) -> Iterator[Fi
     home, run = runs.home, runs.of(genesis)
     key, used_steps = signed_steps(home.journal)
     # The node follows a change that it knows of, and enters the next network instead.
-    is_over = run is not None and (run.files.changes / genesis.network.hex()).exists()
+    is_over = run is not None and exists(run.files.changes / genesis.network.hex())
     if not is_over and keeps_privacy_ledger(home, genesis):
         from p2pnode.node.runtime.private_run import conflicts  # it loads torch
 

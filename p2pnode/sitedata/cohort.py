@@ -20,7 +20,7 @@ from p2pnode.legacy.formats import Format, NewerFormat
 from p2pnode.sitedata import class_counts
 from p2pnode.sitedata.statistics import REPORT, Numbers
 from p2pnode.storage.homes.run_files import about
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
@@ -109,7 +109,7 @@ def read_record(home: Home, genesis: Genesis) -> Record | None:
         ConfigError: if the file is damaged, or a later release wrote it.
     """
     schema = genesis.training.data
-    if schema is None or schema.target is None or not home.cohort.exists():
+    if schema is None or schema.target is None or not exists(home.cohort):
         return None
     values = read_json(home.cohort, RESULTS_BYTES_MAX, "make it readable", _IF_DAMAGED)
     record = check(Record, COHORT.content(values, home.cohort), home.cohort, _IF_DAMAGED)
@@ -149,7 +149,7 @@ def _write(home: Home, record: Record) -> None:
 
 def record_own(home: Home, genesis: Genesis, own: Cohort) -> None:
     """Keep the summary of the rows with which the node starts. A finished run keeps that of the rows that it had."""
-    if home.result.exists() and not about(home.result).get("failure"):
+    if exists(home.result) and not about(home.result).get("failure"):
         return
     before = _undamaged_record(home, genesis)
     if before is None or before.own != own:

@@ -18,7 +18,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format
 from p2pnode.sitedata.cohort import Cohort
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 FIT = Format("fit", 2)
@@ -129,7 +129,7 @@ def read_fit(home: Home, genesis: Genesis) -> FitRecord:
         ConfigError: if the file is damaged, or a later release wrote it.
     """
     unfinished = FitRecord(network=genesis.first_network.hex())
-    if not home.fit.exists():
+    if not exists(home.fit):
         return unfinished
     values = read_json(home.fit, RESULTS_BYTES_MAX, "make it readable", _IF_DAMAGED)
     record = check(FitRecord, FIT.content(values, home.fit), home.fit, _IF_DAMAGED)

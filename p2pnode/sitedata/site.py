@@ -24,7 +24,7 @@ from p2pnode.sitedata.evaluation.comparison import Comparison
 from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
 from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class _Record(Settings):
 
 def _recorded(home: Home, genesis: Genesis) -> _Record:
     new = _Record(network=genesis.first_network.hex())
-    if not home.data.exists():
+    if not exists(home.data):
         return new
     values = read_json(home.data, RECORD_FILE_BYTES_MAX, "make it readable", "delete it; the node writes it again")
     record = check(_Record, DATA.content(values, home.data), home.data)

@@ -17,6 +17,7 @@ from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import PRIVACY
+from p2pnode.system.files import exists
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 type Marks = NDArray[np.uint64]
@@ -125,7 +126,7 @@ def read_privacy(home: Home) -> tuple[TrainedRows, dict[str, Any]]:
     Raises:
         ConfigError: if it is damaged, or a later release wrote it.
     """
-    if not home.privacy.exists():
+    if not exists(home.privacy):
         return TrainedRows(), {}
     values = read_json(home.privacy, RESULTS_BYTES_MAX, "make it readable", "restore it from a backup")
     values = PRIVACY.content(values, home.privacy)

@@ -22,7 +22,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.legacy.formats import PROPOSALS
 from p2pnode.storage.checkpoint import Unusable
-from p2pnode.system.files import replace_file, sync, write_all
+from p2pnode.system.files import exists, replace_file, sync, write_all
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 _SUFFIX = ".json"
@@ -127,7 +127,7 @@ def load_proposals(home: Home) -> Proposals | None:
         ConfigError: if the file is damaged.
     """
     path = home.proposals
-    if not path.exists():
+    if not exists(path):
         return None
     remedy = "delete it, and the running node writes it again"
     return check(Proposals, PROPOSALS.content(read_json(path, RESULTS_BYTES_MAX, remedy, remedy), path), path)

@@ -32,7 +32,7 @@ from p2pnode.errors import DiskError, disk_errors
 from p2pnode.legacy.formats import Format
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, Slot
 from p2pnode.storage.journal import RecordFile
-from p2pnode.system.files import flush, make_folder, sync, write_again, write_all
+from p2pnode.system.files import exists, flush, make_folder, sync, write_again, write_all
 
 FORMAT = Format("rounds", 2)
 
@@ -161,7 +161,7 @@ class RoundLog(RecordFile):
         Raises:
             NewerFormat: if a later release wrote one of the files.
         """
-        if not self.path.exists():
+        if not exists(self.path):
             return
         make_folder(self.path)
         with disk_errors(self.path):

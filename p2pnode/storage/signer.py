@@ -37,6 +37,7 @@ from p2pnode.legacy.journal import with_networks
 from p2pnode.protocols.header import NETWORK_BYTES, STEP_MAX, Signature, SigningRequest
 from p2pnode.storage.journal import Journal, lost_signatures, read_records
 from p2pnode.storage.recent_signatures import TOKEN_BYTES, RecentSignatures, read_recent, release_recent
+from p2pnode.system.files import exists
 
 _SIGNED = struct.Struct(">BQH")
 """The record of a statement begins with its tag, the step, and the slot key's length. Slot key and statement follow."""
@@ -120,7 +121,7 @@ class DurableSigner:
         Raises:
             ConfigError: a file exists at `path` already.
         """
-        if path.exists():
+        if exists(path):
             raise ConfigError(
                 f"{path}: exists", remedy="choose another folder; a journal is never overwritten", code="journal.exists"
             )

@@ -66,7 +66,7 @@ def require_access(path: Path, *, code: str, private: bool = False) -> None:
 def access_errors() -> Iterator[None]:
     """Turns a PermissionError in the block into a ConfigError, if it names a file that this process may not read.
 
-    Even `Path.exists` raises that error inside a forbidden folder. Other errors pass unchanged.
+    Even `files.exists` raises that error inside a forbidden folder. Other errors pass unchanged.
     """
     try:
         yield

@@ -68,6 +68,23 @@ def replace_file(path: Path, write: Callable[[int], None], *, durable: bool = Tr
             sync(path.parent)
 
 
+def exists(path: Path) -> bool:
+    """Returns whether the path exists, and raises OSError if the system cannot tell.
+
+    `Path.exists` answers False then. A node would take a forbidden or failing file for a missing one, and could forget
+    its votes or its spent privacy.
+    """
+    try:
+        path.stat()
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            raise
+        return False
+    except ValueError:  # No file can have this name.
+        return False
+    return True
+
+
 def make_folder(path: Path) -> None:
     """Creates a folder durably if it is missing, and deletes the incomplete temporary files that a crash left in it.
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pnode.errors import ConfigError
-from p2pnode.system.files import following_umask, replace_file, write_all
+from p2pnode.system.files import exists, following_umask, replace_file, write_all
 from p2pnode.taggants import matching, surrogate
 from p2pnode.taggants.depth import levels_of, rounded
 from p2pnode.taggants.keys import Keys, Method, class_labels, make_keys, method_for
@@ -141,7 +141,7 @@ def sign_task(
         raise ConfigError(
             f"--keys {keys}: the signed data go there", remedy="name another file", code="taggants.keys-path-is-output"
         )
-    if keys.exists():
+    if exists(keys):
         raise ConfigError(
             f"--keys {keys}: it would replace a file, and without its keys nobody can audit signed data",
             remedy="name a new file",

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.findings import Finding
+from p2pnode.system.files import exists
 from p2pnode.training.parameters.methods import has_own_train
 from p2pnode.training.parameters.sharded import is_sharded, local
 from p2pnode.training.parameters.tensors import head, is_dense, same
@@ -135,7 +136,7 @@ def of_constants(module: nn.Module, start: Path) -> Iterator[str]:
     Args:
         start: The file of the network's initial weights. If it does not exist, there are no warnings.
     """
-    given: Mapping[str, Tensor] = Stored(start) if start.exists() else {}
+    given: Mapping[str, Tensor] = Stored(start) if exists(start) else {}
     own = constants(module)
     differing = [name for name in own if name in given and _differ(own[name], given[name])]
     for name in (name.rpartition(" ")[2].lstrip(".") for name in differing if KEPT in name):

@@ -33,6 +33,7 @@ from p2pnode.storage.homes.default_run import default_run
 from p2pnode.storage.homes.kept_models import KeptModels, with_kept_model
 from p2pnode.storage.homes.runs import Run, Runs
 from p2pnode.storage.start_file import StartFile, write_parts
+from p2pnode.system.files import exists
 from p2pnode.training.tasks import registry
 
 if TYPE_CHECKING:
@@ -92,7 +93,7 @@ class Certified:
         about = {"task": self.genesis.training.task}
         about |= {weights.CONTINUES: self.genesis.network.hex()} if marked else {}
         about |= {"data": metadata["data"]} if with_data and "data" in metadata else {}
-        has_start = self.genesis.training.model is not None and self.files.start.exists()
+        has_start = self.genesis.training.model is not None and exists(self.files.start)
         form = weights.read(self.files.start, as_stored=True) if has_start else (tensors, metadata)
         return weights.in_form_of(*form, weights.plain_names(tensors) | own, about, self.files.model)
 
@@ -176,7 +177,7 @@ def _last_run(home: Home) -> Run | None:
 def _kept_models(home: Home) -> Iterator[Kept]:
     """Those of the last run. A new site has none, and a damaged index vouches for nothing."""
     with suppress(ConfigError):
-        if home.key.exists() and (run := _last_run(home)) is not None:
+        if exists(home.key) and (run := _last_run(home)) is not None:
             index = KeptModels.load(run.files)
             yield from (Kept.of(run, index, step) for step in index.scores)
 
@@ -189,7 +190,7 @@ def certified_models(home: Home) -> Iterator[Certified]:
     for run in sorted(Runs(home).all, key=lambda run: (run.present, run.number), reverse=True):
         for files in () if run.entry.deleted else (run.files, *reversed(run.earlier_ends().values())):
             genesis = run.genesis if files is run.files else Genesis.load(files.genesis)
-            if genesis and not genesis.left_out and files.model.exists() and files.model_certificate.exists():
+            if genesis and not genesis.left_out and exists(files.model) and exists(files.model_certificate):
                 yield Certified(run.number, files, genesis, extended=files is not run.files)
 
 
@@ -269,7 +270,7 @@ def is_continued(start: Path) -> bool:
     """Whether `--continue` or `--kept` made these initial weights."""
     from p2pnode.training.parameters import weights
 
-    return start.exists() and weights.CONTINUES in weights.read_metadata(start)
+    return exists(start) and weights.CONTINUES in weights.read_metadata(start)
 
 
 def start_notes(home: Home, terms: Terms) -> list[Finding]:
@@ -277,7 +278,7 @@ def start_notes(home: Home, terms: Terms) -> list[Finding]:
     draft = terms.draft
     if draft.training.model is None:
         return []
-    models = list(certified_models(home)) if home.key.exists() else []
+    models = list(certified_models(home)) if exists(home.key) else []
     if (own := next((model for model in models if _is_offered(model, terms)), None)) is not None:
         later = f", though run {models[0].number} has a later one" * (own is not models[0])
         text = f"this continues the certified model of run {own.number}{later}"
@@ -380,7 +381,7 @@ def _inherited_start(home: Home, present: Genesis, task: str) -> Path | None:
 def _is_drawn(start: Path) -> bool:
     from p2pnode.training.parameters import weights
 
-    return start.exists() and weights.DRAWN in weights.read_metadata(start)
+    return exists(start) and weights.DRAWN in weights.read_metadata(start)
 
 
 def _stated_scaler(training: Training) -> Scaler | None:

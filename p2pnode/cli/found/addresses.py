@@ -17,6 +17,7 @@ from p2pnode.node.membership.founding.homes import configure, negotiating
 from p2pnode.node.membership.founding.invitation import is_address
 from p2pnode.node.membership.network_creation import listen_for
 from p2pnode.node.membership.relay_move import move_members
+from p2pnode.system.files import exists
 
 commands = typer.Typer()
 
@@ -39,7 +40,7 @@ def correct(
     config = NodeConfig.load(place.config)
     place.require_active()
     # A command that waits for other sites would later write the addresses that it has read at its start.
-    with negotiating(place) if place.founding.exists() else nullcontext():
+    with negotiating(place) if exists(place.founding) else nullcontext():
         genesis = load_genesis(place, config)
         old = {member.name: member.address for member in genesis.members}
         new = _wanted(places, old)

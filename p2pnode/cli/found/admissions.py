@@ -33,6 +33,7 @@ from p2pnode.node.membership.founding.regrouping import placeholder, require_nam
 from p2pnode.node.membership.founding.roll import Memory
 from p2pnode.node.membership.founding.terms import Terms, file_digest
 from p2pnode.node.membership.network_creation import listen_for
+from p2pnode.system.files import exists
 
 commands = typer.Typer()
 
@@ -154,7 +155,7 @@ def _change(network: NetworkView, card: Member, settings: Mapping[str, object]) 
 
 def _terms(network: NetworkView, following: Genesis) -> Terms:
     start = network.home.start
-    if following.training.model is None or not start.exists():
+    if following.training.model is None or not exists(start):
         return Terms(following, running=network.genesis)
     return Terms(following, start.stat().st_size, file_digest(start), running=network.genesis)
 

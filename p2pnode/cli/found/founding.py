@@ -38,6 +38,7 @@ from p2pnode.node.membership.founding.terms import Terms, changes, file_digest
 from p2pnode.node.membership.network_creation import toml_entries
 from p2pnode.node.task_code import needs_code, script_folder, starts_script
 from p2pnode.storage.start_file import write_parts
+from p2pnode.system.files import exists
 from p2pnode.training.tasks import registry
 
 if TYPE_CHECKING:
@@ -155,7 +156,7 @@ def script_settings(draft: Genesis, script: Sequence[str]) -> dict[str, object]:
 
 def script_is_gone(home: Home) -> bool:
     """Returns whether the home remembers a script whose folder no longer exists."""
-    folder = NodeConfig.load(home.config).script_dir if home.config.exists() else None
+    folder = NodeConfig.load(home.config).script_dir if exists(home.config) else None
     return folder is not None and not Path(folder).is_dir()
 
 
@@ -230,7 +231,7 @@ def stage_terms(applicant: Applicant, terms: Terms, spec: TaskSpec | None, chose
     A script may draw other initial weights in each run. If nothing else differs, those that a site has accepted stay.
     """
     offer, memory, draft = applicant.offer, applicant.memory(), terms.draft
-    is_accepted = offer.start.exists() and any(one.accepted == memory.terms for one in memory.seats)
+    is_accepted = exists(offer.start) and any(one.accepted == memory.terms for one in memory.seats)
     public = bool(chosen.public_weights and spec is not None and spec.public_bytes)
     if is_accepted and not continuation.is_continued(offer.start) and _lacks_public(offer.start) == public:
         earlier = staged(offer, replace(terms, draft=Genesis.load(offer.genesis)))
@@ -292,7 +293,7 @@ def serve_terms(
 
 def compare_past(applicant: Applicant, guest: Guest, terms: Terms, founder: Member, patience_s: float) -> list[Finding]:
     """As a guest: a note if the founder knows of steps that this home has forgotten. The founder checks the reverse."""
-    if not applicant.home.key.exists():
+    if not exists(applicant.home.key):
         return []
     past = asyncio.run(guest.past(terms, common_past(applicant.home, founder.public_key, terms.draft), patience_s))
     return forgotten(applicant.home, applicant.name, founder.name, past)
@@ -332,7 +333,7 @@ def report(applicant: Applicant, genesis: Genesis, notes: Sequence[Finding] = ()
 
 def staged(offer: Home, terms: Terms) -> Terms:
     """The terms with the initial weights in this folder."""
-    if not offer.start.exists():
+    if not exists(offer.start):
         return terms
     return replace(terms, start_bytes=offer.start.stat().st_size, start_digest=file_digest(offer.start))
 

@@ -41,6 +41,7 @@ from p2pnode.node.membership.founding.regrouping import placeholder, require_nam
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import genesis_of, listen_for
 from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.system.files import exists
 
 if TYPE_CHECKING:
     from p2pnode.node.membership.founding.guest import Guest
@@ -74,7 +75,7 @@ class Node:
         return Applicant(home, name, passphrase_prompt(self.passphrase_file))
 
     def enrol(self, applicant: Applicant, card: Member, settings: dict[str, object]) -> None:
-        new = self.seal and not applicant.home.key.exists()
+        new = self.seal and not exists(applicant.home.key)
         applicant.enrol(card, settings, passphrase_prompt(self.passphrase_file, new=True)() if new else None)
 
     @property
@@ -123,7 +124,7 @@ def invite(
             code="invitation.no-address",
         )
     place, script = Home(home), script_of(context)
-    known = NodeConfig.load(place.config).name if place.key.exists() else home.resolve().name
+    known = NodeConfig.load(place.config).name if exists(place.key) else home.resolve().name
     applicant = node.applicant(place, name or known)
     addresses = _addresses(site, node.address)
     sites = [text.partition("=")[0] for text in hosting.names_in(site)]
@@ -343,7 +344,7 @@ def _rows_of_return(terms: Terms, site: str, home: Home) -> list[Row]:
         rows.append(("run", "has begun. This site takes part once the members have approved that"))
     if site in terms.renewed or (running is not None and any(one.name == site for one in running.members)):
         rows.append(("key", f"replaces that of the member {site}"))
-        if terms.draft.training.privacy is not None and not home.privacy.exists():
+        if terms.draft.training.privacy is not None and not exists(home.privacy):
             rows.append(("privacy", "a new home does not know what the earlier one has spent. Its budget comes on top"))
     return rows
 
@@ -351,7 +352,7 @@ def _rows_of_return(terms: Terms, site: str, home: Home) -> list[Row]:
 def _default_home(name: str) -> Home:
     """The founder chose the name, so it must not lead into a folder that has another use."""
     home = Home(Path(name))
-    if home.path.exists() and not (home.config.exists() or home.founding.exists()):
+    if exists(home.path) and not (exists(home.config) or exists(home.founding)):
         raise ConfigError(
             f"{name} exists here, and is no home", remedy="name the home by --home FOLDER", code="home.name-taken"
         )
@@ -364,7 +365,7 @@ def _replaced(home: Home, ticket: Invitation, *, named: bool) -> list[Row]:
     Raises:
         ConfigError: if it is such a home, and the owner has not `named` it.
     """
-    if not home.genesis.exists():
+    if not exists(home.genesis):
         return []
     present = genesis_in(home.genesis)
     members = () if present is None else present.members

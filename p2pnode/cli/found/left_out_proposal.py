@@ -20,6 +20,7 @@ from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.regrouping import Regrouping
 from p2pnode.storage.homes.home_files import copy
 from p2pnode.storage.homes.runs import Runs
+from p2pnode.system.files import exists
 
 
 def first_run(home: Home, present: Genesis) -> Genesis | None:
@@ -53,7 +54,7 @@ def propose(applicant: Applicant, present: Genesis, first: Genesis, validity: Va
         seating = Seating(applicant, present, Regrouping(), validity, values, lambda draft: draft == present)
         notes = admit(home, config, seating.draft)
         applicant.stage(seating.draft)
-        if home.start.exists():
+        if exists(home.start):
             copy(applicant.offer, home.start, applicant.offer.start)
         terms = founding.staged(applicant.offer, seating.terms)
         if not seating.is_repeated and applicant.has_had(terms.draft):

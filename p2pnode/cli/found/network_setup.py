@@ -31,6 +31,7 @@ from p2pnode.node.membership.network_creation import (
     genesis_from_cards,
     listen_for,
 )
+from p2pnode.system.files import exists
 from p2pnode.system.network_name import network_name
 
 _LOCAL = "127.0.0.1:7000"
@@ -119,7 +120,7 @@ def new(
 
       p2pnode genesis new cards/*.json --f 1 -- python train.py
     """
-    if out.exists():
+    if exists(out):
         raise ConfigError(
             f"{out} exists", remedy="choose another file; a genesis is never overwritten", code="file.exists"
         )
@@ -149,7 +150,7 @@ def show(
     file = Home(file).genesis if file.is_dir() else file
     home = Home(file.parent)
     config = None
-    if file == home.genesis and home.config.exists():
+    if file == home.genesis and exists(home.config):
         try:
             config = NodeConfig.load(home.config)
         except ConfigError as error:
@@ -207,7 +208,7 @@ def init(
         --address e=10.0.0.5:7000
     """
     genesis_file = NetworkFolder(out).genesis
-    if genesis_file.exists():
+    if exists(genesis_file):
         raise ConfigError(f"{out} already has a genesis", remedy="choose another folder", code="genesis.exists")
     script = script_of(context)
     drafted = draft_network(chosen, f, data, script, sites=len(address), founds=True, near=out)

@@ -9,6 +9,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.system.files import exists
 
 VARIABLE = "P2PNODE_ATTACK"
 """This variable holds the attack with which a container's node starts. It is empty for an honest node."""
@@ -22,7 +23,7 @@ def attack_rows(home: Home, offered: Genesis) -> list[tuple[str, str]]:
     """
     if not (attack := os.environ.get(VARIABLE)):
         return []
-    if home.genesis.exists() and genesis_in(home.genesis) != offered:
+    if exists(home.genesis) and genesis_in(home.genesis) != offered:
         raise ConfigError(
             f"{VARIABLE}={attack}: this machine would also attack the new network",
             remedy=f"remove the line {VARIABLE} or ATTACK from the file .env. To attack the new network too, "

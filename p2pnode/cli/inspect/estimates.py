@@ -18,6 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.storage.homes.default_run import default_run
 from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.system.files import exists
 
 commands = typer.Typer()
 
@@ -76,7 +77,7 @@ def _read(folder: Path, run: int | None) -> tuple[EstimatesJson, Names]:
     from p2pnode.cli.inspect.testnet_folder import TestnetFolder, names_of_home
     from p2pnode.export.estimates import read_estimates
 
-    if NetworkFolder(folder).summary.exists():
+    if exists(NetworkFolder(folder).summary):
         refuse_choice(folder, run, None)
         testnet = TestnetFolder(folder)
         failed = warn_of(testnet.failure)

@@ -60,6 +60,7 @@ from p2pnode.sitedata.study_table import ALL_SITES
 from p2pnode.storage.homes.default_run import NoMainRun, default_run
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
+from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.results import FILE, Record, records_in
@@ -169,7 +170,7 @@ def make(
 ) -> ReportJson:
     """As `write`, and write the study's first table to `csv`. Returns what `--json` prints."""
     home = Home(folder)
-    if home.config.exists():
+    if exists(home.config):
         home = chosen_run(folder, run or _default_run(home), step)
     else:
         refuse_choice(folder, run, step)
@@ -224,16 +225,16 @@ def _default_run(home: Home) -> int | None:
 
 def _load(folder: Path, home: Home) -> tuple[_Data, _Study]:
     summary = NetworkFolder(folder).summary
-    if summary.exists():
+    if exists(summary):
         return _testnet(TestnetFolder(folder))
-    if (folder / FILE).exists():
+    if exists(folder / FILE):
         return _experiment(folder), _Study()
     if (record := read_record(home)).has_result:
         return _site(folder, home)
-    genesis = genesis_in(home.genesis) if home.config.exists() and record.state != "running" else None
+    genesis = genesis_in(home.genesis) if exists(home.config) and record.state != "running" else None
     if genesis is not None and (last := LastStatus.load(home, genesis)) is not None:
         return _stopped_site(folder, home, genesis, last)
-    if home.config.exists():
+    if exists(home.config):
         text, remedy = "has not finished", f"run the node to its end{Runs(Home(folder)).or_finished()}"
         if (error := record.last_error) is not None:
             text = f"{'has failed' if record.cause else text}: {error.text}"
@@ -316,7 +317,7 @@ def _testnet(testnet: TestnetFolder) -> tuple[TestnetReportJson, _Study]:
         "histories": {
             name: as_history(present_history(read_results(home.history, REMEDY)))
             for name, home in testnet.homes.items()
-            if home.history.exists()  # a node that was killed has none
+            if exists(home.history)  # a node that was killed has none
         },
         "study_table": found.table,
     }

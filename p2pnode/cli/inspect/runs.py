@@ -21,6 +21,7 @@ from p2pnode.storage.homes import run_changes
 from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.run_files import about, genesis_in, network_of, step_of
 from p2pnode.storage.homes.runs import Run, Runs
+from p2pnode.system.files import exists
 from p2pnode.system.network_name import abridged_name
 
 commands = typer.Typer()
@@ -126,7 +127,7 @@ def list_runs(
     if delete is not None:
         with place.lock():
             deleted = run_changes.delete(place, delete)
-        kept = f"; its proofs stay in {deleted.kept.evidence}" if deleted.kept.evidence.exists() else ""
+        kept = f"; its proofs stay in {deleted.kept.evidence}" if exists(deleted.kept.evidence) else ""
         print_status("[green]deleted[/]", f"run {delete}{kept}")
     if rejoin:
         with place.lock():

@@ -18,6 +18,7 @@ from p2pnode.export import set_words
 from p2pnode.outputs.comparison import CoefficientJson
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.sitedata.wording import counted
+from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json, finite
 
 if TYPE_CHECKING:
@@ -88,7 +89,7 @@ def predict(
     found = predictions.predict(loaded, table, kept, decimal, encoding, rounded=rounded, add=add)
     if out is not None:
         inputs = table, model, calibrate, *models_beside(model)
-        if out.exists() and any(out.samefile(one) for one in inputs if one is not None):
+        if exists(out) and any(out.samefile(one) for one in inputs if one is not None):
             raise ConfigError(
                 f"--out {out}: that is an input", remedy="choose another file", code="file.output-is-input"
             )

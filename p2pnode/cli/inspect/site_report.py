@@ -42,6 +42,7 @@ from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.run_files import step_of
 from p2pnode.storage.homes.run_sets import stating_its_set
+from p2pnode.system.files import exists
 from p2pnode.system.network_name import network_name
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
@@ -69,14 +70,14 @@ def site_report(home: Home, estimates: EstimatesJson | None = None, last: LastSt
     """
     stored = read_results(home.result) if last is None else last.result
     result = as_result(present_result(stored))
-    config = NodeConfig.load(home.config) if home.config.exists() else None
+    config = NodeConfig.load(home.config) if exists(home.config) else None
     plain = without_folders(home, config)
     result.setdefault("name", home.path.resolve().name if config is None else config.name)
-    saved = read_results(home.history) if home.history.exists() else {}
+    saved = read_results(home.history) if exists(home.history) else {}
     history = as_history(present_history(saved)) if "steps" in saved else None
     site: SiteJson | None = None
     study_table = None
-    if home.genesis.exists():
+    if exists(home.genesis):
         genesis = load_genesis(home, config)
         logged = logged_warnings(home, genesis)
         early_end = _early_end(home, result, last)
@@ -228,7 +229,7 @@ def _certificate(home: Home, genesis: Genesis, plain: Callable[[str], str]) -> C
     """It is checked against the home's model now, so that the report does not vouch for a changed file."""
     if not genesis.ends_certified:
         return None
-    if not home.model_certificate.exists():
+    if not exists(home.model_certificate):
         return {"problem": "no quorum of the members signed this site's model"}
     from p2pnode.node.rounds.certified.certificate import verify_model  # it loads torch
 

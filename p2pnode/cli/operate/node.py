@@ -28,6 +28,7 @@ from p2pnode.monitoring.members.words import account_in
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import DIED
 from p2pnode.outputs.status import StatusJson
+from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
 
 PROBES = {"live": "/healthz", "ready": "/readyz"}
@@ -88,13 +89,13 @@ def _examine_device(given: Path | None) -> list[Finding]:
         print_status("[bold]checking[/]", f"{one.number} of {one.of}: {one.code} {one.about}".rstrip())
 
     names = "auto" if given is None else str(given)
-    if given is not None and names.isdecimal() and not given.exists():
+    if given is not None and names.isdecimal() and not exists(given):
         raise ConfigError(
             f"{names}: neither a home nor a device",
             remedy=f"name its kind too, as in cuda:{names}",
             code="doctor.no-home",
         )
-    if given is not None and (Home(given).config.exists() or not re.fullmatch(DEVICES, names)):
+    if given is not None and (exists(Home(given).config) or not re.fullmatch(DEVICES, names)):
         names = NodeConfig.load(Home(given).config).device
     print_status("[bold]checking[/]", "which GPUs torch finds")
     return examine_device(names, show)

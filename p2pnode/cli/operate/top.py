@@ -31,6 +31,7 @@ from p2pnode.monitoring.headlines import HeadlineJson, Observation, headlines
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import RunRecord
 from p2pnode.outputs.status import LatePeerJson, MissingPeerJson, ProposalJson, StatusJson
+from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
 
 EVERY_S = 0.5
@@ -137,7 +138,7 @@ def homes_of(folders: Sequence[Path]) -> list[Home]:
     homes: list[Home] = []
     for folder in folders:
         below = sorted((file.parent for file in folder.glob("*/node.toml")), key=lambda path: _natural_order(path.name))
-        found = [folder] if Home(folder).config.exists() else below
+        found = [folder] if exists(Home(folder).config) else below
         if not found:
             raise ConfigError(
                 f"{folder}: neither a home nor a folder of homes", remedy="name a home", code="home.none-in-folder"

@@ -34,6 +34,7 @@ from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Finding
 from p2pnode.monitoring.members.words import account_in
 from p2pnode.outputs.summary import SummaryJson
+from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import (
     POISONS,
@@ -498,7 +499,7 @@ def _run(
     from p2pnode.testbed.testnet.testnet import NodeView, Testnet
 
     nodes: list[NodeView] = []
-    if NetworkFolder(plan.out).genesis.exists() and not quiet:
+    if exists(NetworkFolder(plan.out).genesis) and not quiet:
         print_status("[bold]note[/]", f"the earlier run moves to {plan.out}.1, or to the next free number")
 
     def stop(task: asyncio.Task[Any]) -> None:

@@ -22,7 +22,7 @@ from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphras
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.protocols.header import PeerId
-from p2pnode.system.files import make_folder, replace_file, write_all
+from p2pnode.system.files import exists, make_folder, replace_file, write_all
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_text
 
 START = "start.safetensors"
@@ -362,7 +362,7 @@ def load_member(
             f"{home.key}: not the key of {name} in {home.genesis}; copy the right one", code="key.not-in-genesis"
         )
     if (
-        not home.certificate.exists()
+        not exists(home.certificate)
         or read_text(home.certificate, RECORD_FILE_BYTES_MAX, "make it readable") != member.certificate
     ):
         raise ConfigError(

@@ -11,6 +11,7 @@ from p2pnode.config.newton import CELL_PATIENTS_MIN
 from p2pnode.config.settings import Address, Settings, load
 from p2pnode.legacy.keys import present_settings
 from p2pnode.system.access import require_access
+from p2pnode.system.files import exists
 
 Seconds = Annotated[float, Field(gt=0, le=86400)]
 
@@ -216,6 +217,6 @@ class NodeConfig(Settings):
         remedy = "make a home with `p2pnode init`, `invite` or `join`"
         # The call of `load` below reports such an error.
         with suppress(OSError):
-            if not path.exists() and (below := sorted(path.parent.glob(f"*/{path.name}"))):
+            if not exists(path) and (below := sorted(path.parent.glob(f"*/{path.name}"))):
                 remedy = f"name one of the homes in this folder, such as {below[0].parent}"
         return load(cls, path, remedy)

@@ -20,6 +20,7 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.loop.guesses import objects
 from p2pnode.loop.site import Backend
+from p2pnode.system.files import exists
 from p2pnode.training.devices import wait_for
 from p2pnode.training.host_copies import each_on_host, on_host, overwrite
 from p2pnode.training.notices import seem_trained
@@ -52,7 +53,7 @@ def following(
     Raises:
         ConfigError: A named copy has other shapes than the model.
     """
-    [first_run] = ranks.numbers(not home.checkpoint.exists())
+    [first_run] = ranks.numbers(not exists(home.checkpoint))
     pairs, stale = _found(module, home) if named is None else (list(_paired(module, named)), False)
     # A copy may be on a GPU that the model does not use.
     wait_for(devices := {tensor.device for tensor, _ in pairs})

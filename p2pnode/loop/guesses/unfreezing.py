@@ -23,6 +23,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_own_file, own_frames
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.weights.live_model import LiveModel
+from p2pnode.system.files import exists
 from p2pnode.training.parameters.weights import plain_names
 
 type Unfreeze = bool | str | Sequence[str] | None
@@ -86,7 +87,7 @@ def _is_planned(model: LiveModel, frozen: Sequence[nn.Parameter], unfreeze: Unfr
     if not frozen:
         return False
     numbers = sum(each.numel() for each in frozen)
-    if home.genesis.exists():
+    if exists(home.genesis):
         # The node reports an invalid home when it starts.
         with suppress(ConfigError):
             agreed = load_genesis(home, NodeConfig.load(home.config)).training.model

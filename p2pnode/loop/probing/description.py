@@ -21,6 +21,7 @@ from p2pnode.loop import environment
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.storage.start_file import StartFile, scratch_folder
 from p2pnode.system.access import denial
+from p2pnode.system.files import exists
 from p2pnode.system.processor import of_plainest_processor
 
 FILE, REFUSAL = "description.json", "refusal.json"
@@ -182,10 +183,10 @@ def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home, cwd: 
     for file in (answer, refusal):
         file.unlink(missing_ok=True)
     code = _run(command, {**variables, environment.HOME: str(home.path.absolute())}, home, cwd)
-    if refusal.exists():
+    if exists(refusal):
         fields = json.loads(refusal.read_bytes())
         raise ConfigError(fields["text"], remedy=fields["remedy"], code=fields["code"])
-    if not answer.exists():
+    if not exists(answer):
         raise _failure(command, code, home.output, cwd)
 
 
@@ -228,7 +229,7 @@ def _run(command: Sequence[str], variables: Mapping[str, str], home: Home, cwd: 
         try:
             answered = False
             while not answered:
-                answered = (home.path / FILE).exists()
+                answered = exists(home.path / FILE)
                 with suppress(subprocess.TimeoutExpired):
                     return process.wait(_LINGER_S)
             return 0

@@ -30,6 +30,7 @@ from p2pnode.node.runtime.task_setup import load_start
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.storage.start_file import write_parts
+from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.memory import peak_bytes
 from p2pnode.training.devices import wait_for
@@ -90,12 +91,12 @@ class Probe(Backend):
 
     def start(self, evaluate: object) -> Position:
         try:
-            if self._home.genesis.exists():
+            if exists(self._home.genesis):
                 self._check()
             else:
                 self._write_start()
         except P2PNodeError as error:
-            if not self._home.genesis.exists():
+            if not exists(self._home.genesis):
                 # The file of weights may have filled the disk, and the refusal needs room.
                 self._home.start.unlink(missing_ok=True)
             write_refusal(self._home, error)
@@ -107,7 +108,7 @@ class Probe(Backend):
         """Writes the model's initial weights into the folder, and adds the model's fingerprint to the description."""
         module, public = self._module, bool(os.environ.get(environment.PUBLIC))
         first_run = self._home.path / FIRST_RUN
-        base = frozen_base(module, (lambda: json.loads(first_run.read_bytes())) if first_run.exists() else None)
+        base = frozen_base(module, (lambda: json.loads(first_run.read_bytes())) if exists(first_run) else None)
         if start := os.environ.get(environment.START):
             weights.load_weights(module, weights.Stored(Path(start)), start)
         fingerprint = asdict(weights.fingerprint(module, self._description.personal))

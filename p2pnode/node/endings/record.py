@@ -21,6 +21,7 @@ from p2pnode.outputs.status import RunStateJson
 from p2pnode.storage.homes.home_files import write
 from p2pnode.storage.homes.run_files import about, genesis_in
 from p2pnode.storage.homes.runs import Runs
+from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
 
@@ -107,7 +108,7 @@ def write_missing_records(home: Home) -> None:
     """
     with _writing:
         for run in Runs(home).all:
-            if not run.entry.deleted and run.genesis is not None and not home.state_of(run.genesis).exists():
+            if not run.entry.deleted and run.genesis is not None and not exists(home.state_of(run.genesis)):
                 _store(home, run.genesis, read_record(run.files, run.genesis))
 
 

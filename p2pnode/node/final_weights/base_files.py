@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format
 from p2pnode.node.final_weights.records import load_record
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import matching_folders
 from p2pnode.training.parameters.tensors import is_dense
@@ -49,7 +49,7 @@ class File(BaseModel, frozen=True):
 
     def fetched(self) -> Path:
         """Returns a local path of the file, after downloading it again if the cache of the Hub has lost it."""
-        if self.path.exists() or self.repository is None:
+        if exists(self.path) or self.repository is None:
             return self.path
         snapshot = next((each for each in self.path.parents if each.parent.name == "snapshots"), self.path.parent)
         hub, name = import_module("huggingface_hub"), self.path.relative_to(snapshot).as_posix()

@@ -12,6 +12,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.final_weights import base_files, pretrained
 from p2pnode.node.final_weights.set_labels import set_metadata
 from p2pnode.sitedata.site import export_metadata
+from p2pnode.system.files import exists
 from p2pnode.training.parameters import weights
 
 
@@ -81,7 +82,7 @@ def run_metadata(genesis: Genesis, step: int | None) -> dict[str, object]:
 
 def is_compact(file: Path) -> bool:
     """Returns whether this weights file exists and omits frozen or tied weights of its model's `state_dict`."""
-    return file.exists() and not weights.is_whole(weights.read_metadata(file))
+    return exists(file) and not weights.is_whole(weights.read_metadata(file))
 
 
 def file_content(

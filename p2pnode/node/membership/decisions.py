@@ -26,7 +26,7 @@ from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.journal import lost_signatures
 from p2pnode.storage.proposals import forget
 from p2pnode.storage.signer import DurableSigner
-from p2pnode.system.files import make_folder, replace_file, write_all
+from p2pnode.system.files import exists, make_folder, replace_file, write_all
 
 _REMEMBERED = re.compile(rf"{STOP_KEY}|commit \d+|prepare [1-9]\d*")
 """The slot keys of the votes on a change before which a node stores its memory. A prepare in ballot 0 changes none."""
@@ -196,7 +196,7 @@ def load_memory(home: Home, network: bytes, signer: DurableSigner) -> Memory:
         JournalError: if the file is lost or damaged: the node might contradict itself.
     """
     with disk_errors(home.votes):
-        data = home.votes.read_bytes() if home.votes.exists() else b""
+        data = home.votes.read_bytes() if exists(home.votes) else b""
     VOTES.refuse_newer_mark(data, home.votes)
     if not data.startswith(network):
         if not any(map(_REMEMBERED.fullmatch, signer.slot_keys)):

@@ -14,6 +14,7 @@ from p2pnode.node.membership.decisions import decision_of, ended_networks, load_
 from p2pnode.outputs.status import ProofJson
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.system.files import exists
 
 
 class _Conviction(NamedTuple):
@@ -57,7 +58,7 @@ def stored_proofs(run: Home, genesis: Genesis) -> list[ProofJson]:
     return [
         describe_proof(run, member.name, proof, is_expelled=member.public_key not in keys)
         for member, proof in _convictions(run, genesis)
-        if run.proof(member.name).exists() and (member.public_key in keys or member.name not in names)
+        if exists(run.proof(member.name)) and (member.public_key in keys or member.name not in names)
     ]
 
 

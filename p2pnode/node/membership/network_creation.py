@@ -20,7 +20,7 @@ from p2pnode.legacy.genesis import GENESIS
 from p2pnode.node.admission import admit
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.start_file import StartFile
-from p2pnode.system.files import sync
+from p2pnode.system.files import exists, sync
 
 NO_PORT = "127.0.0.1:0"
 """`listen` of a member that is reached only through relays."""
@@ -171,7 +171,7 @@ def create_network(
     entries = [_settings(replace(place, settings={**rule, **place.settings})) for place in places]
     configs = [check(NodeConfig, own, f"settings of {own['name']}") for own in entries]
     genesis_file = NetworkFolder(folder).genesis
-    taken = [path for path in (genesis_file, *(folder / place.name for place in places)) if path.exists()]
+    taken = [path for path in (genesis_file, *(folder / place.name for place in places)) if exists(path)]
     if taken:
         raise ConfigError(f"{taken[0]}: exists; choose another folder, a home is never overwritten", code="home.exists")
     for config in configs:

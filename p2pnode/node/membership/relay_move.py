@@ -11,12 +11,13 @@ from p2pnode.config.settings import check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.storage.homes.home_files import write
+from p2pnode.system.files import exists
 
 
 def genesis_to_move(home: Home) -> Genesis:
     """The home's genesis, or the offer into which it waits to be admitted. Raises `ConfigError` without both."""
     offered = Home(home.founding / "offer").genesis
-    file = offered if offered.exists() and not home.genesis.exists() else home.genesis
+    file = offered if exists(offered) and not exists(home.genesis) else home.genesis
     return check(Genesis, read_json(file), file)
 
 

@@ -13,6 +13,7 @@ from p2pnode.node.runtime.startup.unsaved_work import keep_last_model, unsaved_r
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.proposals import approve, approved
+from p2pnode.system.files import exists
 from p2pnode.system.network_name import network_name
 
 
@@ -47,11 +48,11 @@ def ended_outdated(home: Home, genesis: Genesis | None = None) -> bool:
     A result does not count if the home has upgraded this genesis, and the owner has put it back.
     """
     genesis = genesis or genesis_in(home.genesis)
-    if genesis is None or not genesis.is_outdated or not home.result.exists():
+    if genesis is None or not genesis.is_outdated or not exists(home.result):
         return False
     present = Runs(home).present
     return (
-        present is not None and present.entry.is_of(genesis) and not home.ended_genesis(genesis.network.hex()).exists()
+        present is not None and present.entry.is_of(genesis) and not exists(home.ended_genesis(genesis.network.hex()))
     )
 
 

@@ -22,6 +22,7 @@ from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.effects import ApplyChoice, Outvoted, StateReady, Tied
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
+from p2pnode.system.files import exists
 
 STAY_S = 3.0
 """A tied node keeps its links for so many seconds, so that all its peers learn its state and notice the tie too."""
@@ -74,7 +75,7 @@ class DisputeDriver(Driver):
 
     def save_last_state(self, *, finished: bool) -> None:
         worker = self._context.worker
-        if self._is_tied and worker.model_step and self._own_file.parent.exists():
+        if self._is_tied and worker.model_step and exists(self._own_file.parent):
             own = {name: tensor.numpy() for name, tensor in worker.trainer.local_state().items()}
             save_checkpoint(self._own_file, self._context.core.party.network, Checkpoint(worker.model_step, own))
         elif self._own_step is not None and worker.model_step >= self._own_step:

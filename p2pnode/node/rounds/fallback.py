@@ -14,7 +14,7 @@ from typing import Protocol
 from p2pnode.config.site.home import Home
 from p2pnode.errors import disk_errors
 from p2pnode.protocols.header import Slot
-from p2pnode.system.files import make_folder, replace_file, sync
+from p2pnode.system.files import exists, make_folder, replace_file, sync
 
 _NAME = re.compile(r"checkpoint\.([0-9]{1,19})\.([0-9]{1,3})-([0-9a-f]{64})")
 
@@ -58,10 +58,10 @@ class FallbackFile:
             return
         self.release()()
         checkpoint, path = self._home.checkpoint, self._path(saved)
-        if not path.parent.exists():
+        if not exists(path.parent):
             make_folder(path.parent)
         with disk_errors(path):
-            if not checkpoint.exists():
+            if not exists(checkpoint):
                 path.touch(0o600)
             else:
                 try:

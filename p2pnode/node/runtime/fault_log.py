@@ -24,7 +24,7 @@ from p2pnode.outputs.status import FaultJson, ProofJson
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import PeerId, Verify
-from p2pnode.system.files import make_folder, replace_file, write_all
+from p2pnode.system.files import exists, make_folder, replace_file, write_all
 
 type Job = Callable[[], None]
 
@@ -104,7 +104,7 @@ class FaultLog:
         proofs = {}
         for peer in self._genesis.committee.members:
             path = self._home.proof(self._name(peer))
-            if not path.exists():
+            if not exists(path):
                 continue
             data = path.read_bytes()
             EVIDENCE.refuse_newer_mark(data, path)

@@ -17,7 +17,7 @@ from p2pnode.legacy.formats import WORK
 from p2pnode.monitoring.situation.state import Advice
 from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
 from p2pnode.node.runtime.spans import Spans, extended
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import read_json
 
@@ -67,7 +67,7 @@ class WorkRecord:
         self.first_remedy = ""
         self.salvaged: str | None = None
         self.exclusion: Callable[[], Advice | None] = lambda: None
-        if not path.exists():
+        if not exists(path):
             return
         remedy = "delete it; the node then forgets which steps it lost"
         saved = check(_Saved, WORK.content(read_json(path, _BYTES_MAX, remedy, remedy), path), path)

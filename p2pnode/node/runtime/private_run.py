@@ -19,7 +19,7 @@ from p2pnode.findings import Finding, unless_bad
 from p2pnode.legacy.formats import PRIVACY
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.trained_rows import KEY, TrainedRows, read_privacy
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.training.differential_privacy.ledger import Ledger, PrivateRun
 from p2pnode.training.differential_privacy.private_gradients import SECRET_BYTES, PrivateSums
@@ -81,7 +81,7 @@ def record_rows(
         return None
     (before, runs), split = _read(home), task.split()
     spent = {network.hex() for network in Ledger(key, runs, used_steps).spent}
-    own = {genesis.network.hex(), genesis.first_network.hex(), *(one for one in spent if (home.changes / one).exists())}
+    own = {genesis.network.hex(), genesis.first_network.hex(), *(one for one in spent if exists(home.changes / one))}
     rows = before
     if not (spent & own).issubset(rows.networks) and not task.site.is_unchanged:
         rows = rows.model_copy(update={"lost": True})

@@ -32,6 +32,7 @@ from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.run_sets import RunSequence, stating_its_set
+from p2pnode.system.files import exists
 from p2pnode.system.start_directory import located
 from p2pnode.training.tasks.user_task import built_own
 from p2pnode.training.trainer import Trainer
@@ -156,7 +157,7 @@ def _take_runs(home: Home, config: NodeConfig, options: _Options, signals: StopS
 def _has_ended_well(home: Home) -> bool:
     """Returns whether the home can serve its present run without loading the task again."""
     state = read_record(home).state
-    return state == "removed" or (state == "finished" and home.final_state.exists() and not needs_model(home))
+    return state == "removed" or (state == "finished" and exists(home.final_state) and not needs_model(home))
 
 
 def _conclude_set(home: Home, log: Callable[[], Log]) -> None:

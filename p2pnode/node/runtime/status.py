@@ -54,7 +54,7 @@ from p2pnode.sitedata.evaluation.comparison import Comparison
 from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
 from p2pnode.sitedata.site import Counts
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json, finite
 from p2pnode.system.memory import peak_bytes
 from p2pnode.system.network_name import network_name
@@ -528,7 +528,7 @@ class NodeStatus:
         """Free bytes on the home's disk, and how many the node needs: it writes each checkpoint beside the last one."""
         try:
             free = shutil.disk_usage(self._home.path).free
-            checkpoint = self._home.checkpoint.stat().st_size if self._home.checkpoint.exists() else 0
+            checkpoint = self._home.checkpoint.stat().st_size if exists(self._home.checkpoint) else 0
         except OSError:  # a disk that fails has no room
             free = checkpoint = 0
         return {"free": free, "needed": checkpoint + _DISK_SPARE_BYTES}

@@ -33,7 +33,7 @@ from p2pnode.monitoring.usage import PeerUsage
 from p2pnode.node.runtime.member_counts import MemberCounts
 from p2pnode.node.runtime.spans import Spans
 from p2pnode.protocols.header import PeerId, Slot
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes, read_json
 
@@ -221,7 +221,7 @@ class RunCounts:
 
     def _load[Loaded](self, path: Path, read: Callable[[Path], Loaded]) -> Loaded | None:
         try:
-            return read(path) if path.exists() else None
+            return read(path) if exists(path) else None
         except NewerFormat:
             raise
         except ConfigError, ValueError:

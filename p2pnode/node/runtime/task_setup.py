@@ -29,6 +29,7 @@ from p2pnode.sitedata.label_skew import with_balance
 from p2pnode.sitedata.own_data import at_site, schema_of
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.storage.start_file import StartFile
+from p2pnode.system.files import exists
 from p2pnode.system.start_directory import located
 from p2pnode.training.minibatches import require_batch
 from p2pnode.training.notices import seem_trained
@@ -173,7 +174,7 @@ def resolve_task(home: Home, genesis: Genesis, config: NodeConfig, given: Task |
             remedy="use the code of that task, or a genesis of this one",
             code="task.other-than-genesis",
         )
-    if genesis.training.model is None and not home.start.exists():
+    if genesis.training.model is None and not exists(home.start):
         return task
 
     def make() -> nn.Module:
@@ -217,7 +218,7 @@ def site_task(
 
 def start_replaces_trained(home: Home, module: nn.Module) -> bool:
     """Whether this is the home's first run, and its initial weights would replace ones that seem trained."""
-    return home.start.exists() and not home.checkpoint.exists() and seem_trained(module, Start(home))
+    return exists(home.start) and not exists(home.checkpoint) and seem_trained(module, Start(home))
 
 
 def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | None = None) -> nn.Module:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import disk_errors
-from p2pnode.system.files import make_folder, replace_file, sync, write_all
+from p2pnode.system.files import exists, make_folder, replace_file, sync, write_all
 
 _CHUNK_BYTES = 2**20
 
@@ -94,7 +94,7 @@ def _rename(home: Home, old: Path, new: Path) -> None:
 def _free(path: Path) -> Path:
     """Return `path` if no file has this name, and else the first unused one of PATH.1, PATH.2 and so on."""
     numbered = (path.with_name(f"{path.name}.{number}") for number in count(1))
-    return next(one for one in numbered if not one.exists()) if path.exists() else path
+    return next(one for one in numbered if not exists(one)) if exists(path) else path
 
 
 def _make_folders(home: Home, folder: Path) -> None:

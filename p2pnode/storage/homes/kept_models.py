@@ -14,7 +14,7 @@ from p2pnode.config.site.home import RUN_FILES, Home, RunHome
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format
 from p2pnode.storage.homes.run_files import NAMES, network_of
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
@@ -67,7 +67,7 @@ class KeptModels(BaseModel, frozen=True):
         Raises:
             ConfigError: The index is damaged, or a later release wrote it.
         """
-        if not (path := index_file(files)).exists():
+        if not exists(path := index_file(files)):
             return cls()
         remedy = f"the files in {files.kept} are whole models. Copy those that you need before the node runs again"
         try:
@@ -133,6 +133,6 @@ def with_kept_model(files: Home, step: int) -> RunHome:
     places = dict(files.places) if isinstance(files, RunHome) else {}
     places |= {name: files.kept / name for name in RUN_FILES if name not in _OF_THE_WHOLE_RUN}
     places[NAMES.model.name] = model = model_file(files, step)
-    if (ended := files.ended_genesis(network_of(model) or "")).exists():  # The network has changed since.
+    if exists(ended := files.ended_genesis(network_of(model) or "")):  # The network has changed since.
         places[NAMES.genesis.name] = ended
     return RunHome(files.path, places)

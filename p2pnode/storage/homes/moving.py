@@ -24,7 +24,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.legacy.formats import HOME
 from p2pnode.system.access import require_access
-from p2pnode.system.files import UNFINISHED, flush, make_folder, replace_file, sync, write_all
+from p2pnode.system.files import UNFINISHED, exists, flush, make_folder, replace_file, sync, write_all
 
 _TOKEN_BYTES = 16
 _CHUNK_BYTES = 2**20
@@ -68,16 +68,16 @@ def move(home: Home, file: Path) -> None:
         DiskError: a disk fails.
     """
     with home.lock(retired=True):
-        if home.moved.exists():
+        if exists(home.moved):
             if not _can_finish(home, file):
                 home.require_active()
-        elif not home.journal.exists() or not home.key.exists():
+        elif not exists(home.journal) or not exists(home.key):
             raise ConfigError(
                 f"{home.path}: no key and journal", remedy="name the home of a node", code="home.incomplete"
             )
-        elif file.exists():
+        elif exists(file):
             raise ConfigError(f"{file}: exists", remedy="choose another name", code="file.exists")
-        if not file.exists():
+        if not exists(file):
             _pack(home, file)
         with disk_errors(home.key):
             home.key.unlink()
@@ -122,10 +122,10 @@ def _can_finish(home: Home, file: Path) -> bool:
     It cannot if both the archive and its temporary file are gone, because somebody may have taken the archive away.
     """
     retirement = home.retirement()
-    if not home.key.exists() or retirement is None or retirement[1] != str(file.absolute()):
+    if not exists(home.key) or retirement is None or retirement[1] != str(file.absolute()):
         return False
-    if not file.exists():
-        return _unfinished(file).exists()
+    if not exists(file):
+        return exists(_unfinished(file))
     with file.open("rb") as source, suppress(ConfigError), _opened(source, file) as archive:
         return _token(archive) == retirement[0]
     return False
@@ -142,7 +142,7 @@ def _pack(home: Home, file: Path) -> None:
                 os.fchmod(fd, 0o600)
             _write_archive(home, file, fd)
         except BaseException:
-            if not home.moved.exists():
+            if not exists(home.moved):
                 # The partial archive may hold the private key.
                 unfinished.unlink()
             raise
@@ -253,7 +253,7 @@ def _claim(home: Home, token: str, file: Path) -> str:
     folder.
     """
     if not _mark(home).startswith(token):
-        if home.path.exists() and any(path.suffix != UNFINISHED for path in home.path.iterdir()):
+        if exists(home.path) and any(path.suffix != UNFINISHED for path in home.path.iterdir()):
             raise ConfigError(f"{home.path}: not empty", remedy="choose a new folder", code="home.not-empty")
         make_folder(home.path)
     mark = token + secrets.token_hex(_TOKEN_BYTES)

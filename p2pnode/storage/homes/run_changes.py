@@ -21,7 +21,7 @@ from p2pnode.storage.homes.run_files import NAMES, files_in, genesis_in, network
 from p2pnode.storage.homes.run_index import Entry, Index
 from p2pnode.storage.homes.runs import Run, Runs
 from p2pnode.storage.signer import signed_networks
-from p2pnode.system.files import sync
+from p2pnode.system.files import exists, sync
 
 _SETTINGS_OF_A_RUN = ("task", "table", "test_table", "data_dir")
 """These entries of `node.toml` say what a run trains on, so they must be the same when the home returns to the run."""
@@ -60,12 +60,12 @@ def replace_genesis(home: Home, genesis: Genesis, start: Path | None) -> None:
     runs = Runs(home)
     _require_resumable(runs, genesis)
     run = _take_up(runs, genesis, lambda _: None)
-    if home.start.exists() and not run.kept.config.exists() and not (start and same(start, home.start)):
+    if exists(home.start) and not exists(run.kept.config) and not (start and same(start, home.start)):
         if any(same(home.start, other.kept.start) for other in runs.all):
             remove(home.start)
         else:
             set_aside(home.start)
-    if start is not None and not home.start.exists():
+    if start is not None and not exists(home.start):
         copy(home, start, home.start)
     write(home, home.genesis, genesis.text)
 
@@ -97,7 +97,7 @@ def keep_inputs(home: Home, genesis: Genesis) -> None:
     run = Runs(home).present
     assert run is not None
     _keep_genesis(run, genesis)
-    if home.start.exists():
+    if exists(home.start):
         copy(home, home.start, run.kept.start)
     copy(home, home.config, run.kept.config)
 
@@ -109,7 +109,7 @@ def keep_present(home: Home) -> None:
     Call this before replacing any of these files in the home, because earlier releases made no copies of them.
     """
     run, genesis = _migrated(home).present, genesis_in(home.genesis)
-    if run is not None and genesis is not None and run.entry.is_of(genesis) and not run.kept.config.exists():
+    if run is not None and genesis is not None and run.entry.is_of(genesis) and not exists(run.kept.config):
         keep_inputs(home, genesis)
 
 
@@ -146,7 +146,7 @@ def delete(home: Home, number: int) -> Run:
     needed = given is not None and not run.entry.is_of(given) and _start_digest(given) == _start_digest(run.genesis)
     if run.present and not needed and same(home.start, run.kept.start):
         remove(home.start)
-    if run.genesis is not None and home.state_of(run.genesis).exists():
+    if run.genesis is not None and exists(home.state_of(run.genesis)):
         remove(home.state_of(run.genesis))
     move(home, run.at_top, home.path, run.folder)
     deleted = run.entry.model_copy(update={"deleted": True})
@@ -168,7 +168,7 @@ def _migrated(home: Home) -> Runs:
     else:
         runs.index.save(home)
     for run in runs.all:
-        if not run.entry.deleted and not run.kept.genesis.exists() and run.genesis is not None:
+        if not run.entry.deleted and not exists(run.kept.genesis) and run.genesis is not None:
             _keep_genesis(run, run.genesis)
         if not run.present:
             move(home, run.at_top, home.path, run.folder)
@@ -187,7 +187,7 @@ def _require_resumable(runs: Runs, genesis: Genesis) -> None:
         elif run is not None and not run.entry.overwritten:
             cause = f"its files are missing from {run.folder}"
         export = ""
-        if run is not None and run.files.model.exists():
+        if run is not None and exists(run.files.model):
             export = f"take its model by `p2pnode export {home.path} FILE --run {run.number}`; "
         raise ConfigError(
             f"{home.genesis}: this node has signed in this run, so it cannot begin it again, and {cause}",
@@ -197,7 +197,7 @@ def _require_resumable(runs: Runs, genesis: Genesis) -> None:
         )
     if run is not None:
         _require_not_outrun(run, genesis)
-    if run is None or run.present or gone or not run.kept.config.exists():
+    if run is None or run.present or gone or not exists(run.kept.config):
         return
     then, now = NodeConfig.load(run.kept.config), NodeConfig.load(home.config)
     for name in _SETTINGS_OF_A_RUN:
@@ -216,7 +216,7 @@ def _is_missing(run: Run) -> bool:
     A node copies its settings to that folder before it signs, so the folder of a run in which it has signed is never
     empty.
     """
-    return not (run.present or run.at_top or run.kept.config.exists() or files_in(run.folder))
+    return not (run.present or run.at_top or exists(run.kept.config) or files_in(run.folder))
 
 
 def _require_not_outrun(run: Run, genesis: Genesis) -> None:
@@ -249,7 +249,7 @@ def _take_up(runs: Runs, genesis: Genesis, note: Callable[[str], object]) -> Run
     home, index, run, left = runs.home, runs.index, runs.of(genesis), runs.present
     if left is not None and left is not run:
         unused = _never_ran(left) and left.number + 1 == index.next_number
-        if unused and not left.kept.start.exists():
+        if unused and not exists(left.kept.start):
             _empty(left)
             index = Index(runs=tuple(entry for entry in index.runs if entry != left.entry))
         else:
@@ -287,7 +287,7 @@ def _leave(run: Run, following: Genesis) -> None:
     """
     home, wanted = run.home, _start_digest(following)
     own = "unknown" if run.genesis is None else _start_digest(run.genesis)
-    if home.start.exists() and not run.kept.config.exists() and own is not None and wanted in (None, own):
+    if exists(home.start) and not exists(run.kept.config) and own is not None and wanted in (None, own):
         # The run has no copy of its initial weights yet, and the next run has brought no other weights.
         copy(home, home.start, run.kept.start)
     if own != wanted and same(home.start, run.kept.start):
@@ -302,10 +302,10 @@ def _restore_start(run: Run, genesis: Genesis, note: Callable[[str], object]) ->
     name.
     """
     home = run.home
-    known = run.kept.start.exists() or (_start_digest(genesis) is None and run.kept.config.exists())
-    if known and home.start.exists() and not same(home.start, run.kept.start):
+    known = exists(run.kept.start) or (_start_digest(genesis) is None and exists(run.kept.config))
+    if known and exists(home.start) and not same(home.start, run.kept.start):
         note(f"{home.start} was not that of run {run.number}, and is now {set_aside(home.start)}")
-    if run.kept.start.exists() and not home.start.exists():
+    if exists(run.kept.start) and not exists(home.start):
         copy(home, run.kept.start, home.start)
 
 
@@ -351,13 +351,13 @@ def _keep_end(run: Run, genesis: Genesis) -> None:
         names += [NAMES.model, NAMES.description, NAMES.base]
     if network_of(home.model_certificate) == network:
         names += [NAMES.model_certificate]
-    if home.result.exists() and step_of(home.checkpoint) == steps:
+    if exists(home.result) and step_of(home.checkpoint) == steps:
         names += [NAMES.result, NAMES.tally, NAMES.work]
         names += [NAMES.alone, *([] if NAMES.model in names else [NAMES.checkpoint])]
-    if end.genesis.exists() or not {NAMES.model, NAMES.checkpoint} & set(names):
+    if exists(end.genesis) or not {NAMES.model, NAMES.checkpoint} & set(names):
         return
     for name in names:
-        if (home.path / name).exists():
+        if exists(home.path / name):
             copy(home, home.path / name, end.path / name)
     write(home, end.genesis, genesis.text)
 
@@ -373,5 +373,5 @@ def _empty(run: Run) -> None:
             sync(path)
             if not any(path.iterdir()):
                 path.rmdir()
-        if run.folder.exists():
+        if exists(run.folder):
             sync(run.folder)

@@ -9,7 +9,7 @@ from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import RUNS
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
 
@@ -84,7 +84,7 @@ class Index(Settings):
             ConfigError: the file is damaged, or a later release wrote it.
         """
         path = home.run_index
-        if not path.exists():
+        if not exists(path):
             return None
         values = RUNS.content(read_json(path, RECORD_FILE_BYTES_MAX, "make it readable", _REMEDY), path)
         try:

@@ -17,7 +17,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.storage.homes.run_changes import replace_genesis
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Run, Runs
-from p2pnode.system.files import make_folder, replace_file
+from p2pnode.system.files import exists, make_folder, replace_file
 
 
 @dataclass(frozen=True)
@@ -176,7 +176,7 @@ def enter_run(home: Home, genesis: Genesis) -> None:
     """Make this run of the home's set its present run. All runs of a set begin with the same initial weights."""
     present, given = Runs(home).present, genesis_in(home.genesis)
     if present is None or given is None or not (present.entry.is_of(genesis) and present.entry.is_of(given)):
-        replace_genesis(home, genesis, home.start if home.start.exists() else None)
+        replace_genesis(home, genesis, home.start if exists(home.start) else None)
 
 
 def record_removal(home: Home, genesis: Genesis) -> None:
@@ -194,7 +194,7 @@ def _removal(home: Home, genesis: Genesis) -> Path:
 
 
 def _is_removed(run: Run) -> bool:
-    return run.genesis is not None and _removal(run.files, run.genesis).exists()
+    return run.genesis is not None and exists(_removal(run.files, run.genesis))
 
 
 def earlier_runs(home: Home, genesis: Genesis) -> list[Genesis]:

@@ -18,6 +18,7 @@ from p2pnode.legacy.homes import Lineage, Readers, genesis_files, index_of
 from p2pnode.storage.homes.run_files import NAMES, about, files_in, genesis_in, network_of
 from p2pnode.storage.homes.run_index import Entry, Index
 from p2pnode.storage.signer import signed_networks
+from p2pnode.system.files import exists
 
 
 @dataclass(frozen=True)
@@ -70,18 +71,18 @@ class Run:
         at_top = {name.parts[0] for name in self.at_top}
         places = {name: self.folder / name for name in RUN_FILES if name not in at_top}
         places[NAMES.genesis.name] = self._found_genesis[0]
-        if self.kept.config.exists():
+        if exists(self.kept.config):
             places[NAMES.config.name] = self.kept.config
         built_in = self.genesis is not None and self.genesis.training.model is None
         replaced = self._found_genesis[0] != self.home.genesis
-        if self.kept.config.exists() or self.kept.start.exists() or (built_in and replaced):
+        if exists(self.kept.config) or exists(self.kept.start) or (built_in and replaced):
             places[NAMES.start.name] = self.kept.start
         return RunHome(self.home.path, places)
 
     @property
     def finished(self) -> bool:
         """Return whether the run has a result. `p2pnode.node.endings.record` tells how it has ended."""
-        return self.files.result.exists()
+        return exists(self.files.result)
 
     def earlier_ends(self) -> dict[int, RunHome]:
         """Return the files that the run had each time it finished and was then extended by more steps.
@@ -191,7 +192,7 @@ class Runs:
                 )
             return ends[step]
         in_place = run.present and not self.index.strays and not files_in(run.folder)
-        if number is None and in_place and given and not (self.home.changes / given.network.hex()).exists():
+        if number is None and in_place and given and not exists(self.home.changes / given.network.hex()):
             return self.home
         return run.files
 
@@ -240,7 +241,7 @@ def _entries_of_folders(home: Home) -> list[Entry]:
             kept = Home(folder)
             genesis = genesis_in(kept.genesis)
             network = genesis.first_network.hex() if genesis else network_of(kept.checkpoint) or network_of(kept.model)
-            deleted = network is None and not any(file.exists() for file in (kept.checkpoint, kept.model, kept.result))
+            deleted = network is None and not any(exists(file) for file in (kept.checkpoint, kept.model, kept.result))
             entries.append(Entry(number=int(folder.name), network=network, deleted=deleted))
     return sorted(entries, key=lambda entry: entry.number)
 

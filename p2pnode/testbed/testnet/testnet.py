@@ -53,6 +53,7 @@ from p2pnode.outputs.summary import AttackerJson, EvidenceFileJson, HonestNodeJs
 from p2pnode.sitedata.fit_record import read_fit
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.start_file import StartFile
+from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS, PoisonTarget, backdoor_among, parse, poison_attack
 from p2pnode.testbed.batches import batch_note, smaller_batches
@@ -687,9 +688,9 @@ def archive_previous_run(folder: Path) -> None:
         ConfigError: if the folder holds something else, one of its nodes runs, or it cannot be read or renamed.
     """
     try:
-        if not folder.exists() or (folder.is_dir() and not any(folder.iterdir())):
+        if not exists(folder) or (folder.is_dir() and not any(folder.iterdir())):
             return
-        if not NetworkFolder(folder).genesis.exists():
+        if not exists(NetworkFolder(folder).genesis):
             raise ConfigError(
                 f"--out {folder}: it holds something else than a testnet",
                 remedy="choose another folder",
@@ -699,7 +700,7 @@ def archive_previous_run(folder: Path) -> None:
             with Home(pid_file.parent).lock():
                 pass  # raises if the node runs
         number = 1
-        while (archive := folder.with_name(f"{folder.name}.{number}")).exists():
+        while exists(archive := folder.with_name(f"{folder.name}.{number}")):
             number += 1
         folder.rename(archive)
     except OSError as error:
@@ -713,7 +714,7 @@ def _why_failed(home: Home) -> str:
     record = read_record(home)
     if reason := record.refusal or record.cause:
         return f"{reason} (more in {home.log})"
-    if home.output.exists() and (lines := last_lines(home.output, 1)):
+    if exists(home.output) and (lines := last_lines(home.output, 1)):
         return f"{lines[-1]} (more in {home.output})"
     return f"{home.path} has no output"
 
@@ -749,7 +750,7 @@ def _attacker_row(name: str, honest: list[NodeView], recipe: Recipe) -> Attacker
     exchanges = [one["steps"] if recipe.consensus else max(one["aggregated"].values(), default=0) for one in results]
     shares = []
     for node in honest:
-        if not node.home.history.exists():
+        if not exists(node.home.history):
             continue
         history = as_history(json.loads(node.home.history.read_text(encoding="utf-8")))
         if name not in history.get("members", ()):  # the others have expelled it

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import NewerFormat
+from p2pnode.system.files import exists
 from p2pnode.system.user_text import one_line
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import is_plain, matching_folders
@@ -129,7 +130,7 @@ class Start(Mapping[str, Tensor]):
     """
 
     def __init__(self, home: Home) -> None:
-        self._home, self._file = home, weights.Stored(home.start) if home.start.exists() else None
+        self._home, self._file = home, weights.Stored(home.start) if exists(home.start) else None
         self._public = None if self._file is None else weights.public_of(self._file.metadata, home.start)
         self._copy = None if self._public is None else _copy_in(home.pretrained, self._public)
         self._places = {name: file for file in (self._copy, self._file) if file is not None for name in file}

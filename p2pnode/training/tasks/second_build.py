@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from p2pnode.system.files import exists
 from p2pnode.system.processor import of_plainest_processor
 from p2pnode.training.parameters import weights
 from p2pnode.training.tasks.task import initial
@@ -33,7 +34,7 @@ def frozen_digests(task: str, data_dir: Path | None, seed: int, cwd: Path) -> di
         done = subprocess.run(
             command, cwd=cwd, env=variables, stdin=subprocess.DEVNULL, capture_output=True, check=False
         )
-        return dict(json.loads(answer.read_bytes())) if done.returncode == 0 and answer.exists() else {}
+        return dict(json.loads(answer.read_bytes())) if done.returncode == 0 and exists(answer) else {}
 
 
 def _answer(task: str, data_dir: str, seed: str, answer: str) -> None:

@@ -11,7 +11,16 @@ from random import Random
 import pytest
 
 from p2pnode.errors import DiskError
-from p2pnode.system.files import UNFINISHED, flush, following_umask, make_folder, replace_file, write_again, write_all
+from p2pnode.system.files import (
+    UNFINISHED,
+    exists,
+    flush,
+    following_umask,
+    make_folder,
+    replace_file,
+    write_again,
+    write_all,
+)
 from tests.machines import require_linux
 
 
@@ -116,3 +125,10 @@ def test_file_is_written_again_in_place_and_in_bounded_pieces(path, monkeypatch)
     write_again(path)
     assert written == [2**20, 2**20, 5]
     assert (path.read_bytes(), path.stat().st_ino) == (content, inode)
+
+
+def test_file_is_missing_only_if_the_system_says_so(tmp_path):
+    (file := tmp_path / "file").touch()
+    assert [exists(path) for path in (tmp_path, file, file / "below", tmp_path / "none")] == [True, True, False, False]
+    with pytest.raises(OSError, match="too long"):
+        exists(tmp_path / ("n" * 256))

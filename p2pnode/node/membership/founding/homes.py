@@ -29,7 +29,7 @@ from p2pnode.storage.homes.run_changes import replace_genesis
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import DurableSigner
-from p2pnode.system.files import make_folder, replace_file, sync, write_all
+from p2pnode.system.files import exists, make_folder, replace_file, sync, write_all
 from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_text
 
 FOUNDING = Format("founding", 2)
@@ -83,7 +83,7 @@ class Applicant:
         self._ticket, self._application = home.founding / "draw.json", home.founding / _APPLICATION
         self.former_name: str | None = None
         home.require_active()
-        if home.key.exists():
+        if exists(home.key):
             self.stored: dict[str, object] = NodeConfig.load(home.config).model_dump(exclude_unset=True)
             known = str(self.stored["name"])
             if known != name and not _may_be_renamed(home):
@@ -97,7 +97,7 @@ class Applicant:
             # A crash during `enrol` may have left the certificate of one name beside the settings of the other.
             if _may_be_renamed(home) and not (known == name and _is_of(self._certificate, name)):
                 self.former_name, self.stored["name"], self._certificate = known, name, self.key.certificate(name)
-        elif home.genesis.exists() or (home.config.exists() and not home.founding.exists()):
+        elif exists(home.genesis) or (exists(home.config) and not exists(home.founding)):
             raise ConfigError(
                 f"{home.path} has the files of a home, but no key", remedy="choose another folder", code="home.no-key"
             )
@@ -116,7 +116,7 @@ class Applicant:
     @contextmanager
     def held(self) -> Iterator[None]:
         """Create and lock the home. If it gets no key inside, nothing is left of it."""
-        home, existed = self.home, self.home.path.exists()
+        home, existed = self.home, exists(self.home.path)
         with disk_errors(home.path):
             home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         with home.lock():
@@ -127,7 +127,7 @@ class Applicant:
                     finally:
                         self._unstage()
             finally:
-                if unused := not (home.key.exists() or home.config.exists()):
+                if unused := not (exists(home.key) or exists(home.config)):
                     shutil.rmtree(home.founding, ignore_errors=True)
                 if unused and not existed:
                     with suppress(OSError):
@@ -151,7 +151,7 @@ class Applicant:
             self._kept.start.unlink(missing_ok=True)
             sync(self.home.founding)
             self.offer.genesis.replace(self._kept.genesis)
-            if self.offer.start.exists():
+            if exists(self.offer.start):
                 sync(self.offer.start)
                 self.offer.start.replace(self._kept.start)
             sync(self._kept.path)
@@ -171,7 +171,7 @@ class Applicant:
             _write(home.certificate, card.certificate)
             _write(home.member_card, card.card_text)
             self.configure({**settings, "name": self.name})
-        if home.key.exists():
+        if exists(home.key):
             return
         with disk_errors(home.journal):
             home.journal.unlink(missing_ok=True)
@@ -190,7 +190,7 @@ class Applicant:
         home = self.home
         _configured(home, settings)
         if not self.has(genesis):
-            replace_genesis(home, genesis, self.offer.start if self.offer.start.exists() else None)
+            replace_genesis(home, genesis, self.offer.start if exists(self.offer.start) else None)
         self._keep_card(Genesis.load(home.genesis))
         self.configure(settings)
 
@@ -245,7 +245,7 @@ class Applicant:
 
     def application(self, invitation: Invitation) -> Application | None:
         """None unless this home waits for its admission by that invitation."""
-        if not self._application.exists():
+        if not exists(self._application):
             return None
         application = check(Application, self._read(self._application), self._application)
         return application if application.invitation == _digest(invitation) else None
@@ -253,7 +253,7 @@ class Applicant:
     def follow(self, trusted: Genesis, decisions: Sequence[Decision], settings: Mapping[str, object]) -> None:
         """As `install`, for the network to which these decisions lead. The home keeps them."""
         _configured(self.home, settings)
-        replace_genesis(self.home, trusted, self.offer.start if self.offer.start.exists() else None)
+        replace_genesis(self.home, trusted, self.offer.start if exists(self.offer.start) else None)
         for decision in decisions:
             trusted = enter(self.home, trusted, decision)
         self._keep_card(trusted)
@@ -281,7 +281,7 @@ class Applicant:
     def memory(self, invited: str | None = None) -> Memory:
         """Of this home as a founder; or as the member that has invited this site into its running network."""
         path = self._roll_of(invited)
-        return check(Memory, self._read(path), path) if path.exists() else Memory()
+        return check(Memory, self._read(path), path) if exists(path) else Memory()
 
     def remember(self, memory: Memory, invited: str | None = None) -> None:
         _write_record(self._roll_of(invited), memory)
@@ -291,7 +291,7 @@ class Applicant:
 
     def ticket(self, terms: str) -> Ticket:
         """This site's part in the draw of circles, for the terms of this digest. A new one is kept from now on."""
-        kept = check(Ticket, self._read(self._ticket), self._ticket) if self._ticket.exists() else None
+        kept = check(Ticket, self._read(self._ticket), self._ticket) if exists(self._ticket) else None
         if kept is None or kept.terms != terms:
             self.keep_ticket(kept := Ticket.new(terms))
         return kept
@@ -301,7 +301,7 @@ class Applicant:
 
     def receipt(self, invitation: Invitation) -> Receipt | None:
         """None unless this home has joined by that invitation."""
-        receipt = check(Receipt, self._read(self._receipt), self._receipt) if self._receipt.exists() else None
+        receipt = check(Receipt, self._read(self._receipt), self._receipt) if exists(self._receipt) else None
         return receipt if receipt is not None and receipt.invitation == _digest(invitation) else None
 
     def conclude(self, invitation: Invitation | None, terms: str, genesis: Genesis) -> None:
@@ -312,7 +312,7 @@ class Applicant:
         with disk_errors(self.home.founding):
             for record in (self._roll, self._ticket, self._application):
                 record.unlink(missing_ok=True)
-            if self._kept.path.exists():
+            if exists(self._kept.path):
                 shutil.rmtree(self._kept.path)
 
     @staticmethod
@@ -322,12 +322,12 @@ class Applicant:
 
 def has_only_begun_to_join(home: Home) -> bool:
     """Returns whether the home has a key and may still take another name, and is not that of a founder."""
-    return home.key.exists() and _may_be_renamed(home) and not (home.founding / _ROLL).exists()
+    return exists(home.key) and _may_be_renamed(home) and not exists(home.founding / _ROLL)
 
 
 def _may_be_renamed(home: Home) -> bool:
     """Returns whether the home has begun to invite or join, but has not entered or applied to a network."""
-    return home.founding.exists() and not any(map(Path.exists, (home.genesis, home.runs, home.founding / _APPLICATION)))
+    return exists(home.founding) and not any(map(exists, (home.genesis, home.runs, home.founding / _APPLICATION)))
 
 
 @contextmanager

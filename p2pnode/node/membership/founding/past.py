@@ -11,6 +11,7 @@ from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.messages import PAST_MAX
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import signed_steps
+from p2pnode.system.files import exists
 from p2pnode.system.network_name import network_name
 
 _SEEDS = 2**63
@@ -27,7 +28,7 @@ def unused_seed(home: Home, seed: int) -> int:
 
 def common_past(home: Home, peer: str, draft: Genesis) -> dict[str, int]:
     """This home's steps in its latest networks with the member of this key, as far as a budget depends on them."""
-    if not home.key.exists():
+    if not exists(home.key):
         return {}
     used = signed_steps(home.journal)[1]
     past = [
@@ -43,7 +44,7 @@ def common_past(home: Home, peer: str, draft: Genesis) -> dict[str, int]:
 
 def forgotten(home: Home, name: str, peer: str, past: Mapping[str, int]) -> list[Finding]:
     """A note if the peer's `common_past` has steps that this home lacks. The site may just have been absent."""
-    used = signed_steps(home.journal)[1] if past and home.key.exists() else {}
+    used = signed_steps(home.journal)[1] if past and exists(home.key) else {}
     lacking = [network for network, steps in past.items() if used.get(bytes.fromhex(network), 0) < steps]
     if not lacking:
         return []

@@ -25,6 +25,7 @@ from p2pnode.node.rounds.certified.rules import abstention, common_value, pooled
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId
 from p2pnode.protocols.rounds.messages import ModelCertificate
+from p2pnode.system.files import exists
 from p2pnode.training.learner import Learner
 from p2pnode.training.parameters.normalisation import unlike_statistics
 from p2pnode.training.parameters.personal import is_personal
@@ -166,7 +167,7 @@ class FinalModel:
     def _initial_buffers(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
         """The digests of the compared buffers before training. After a reconfiguration, only the file has them."""
         buffers = {name: tensors[name] for name in self._compared if not isinstance(tensors[name], torch.nn.Parameter)}
-        start: Mapping[str, torch.Tensor] = Stored(self._home.start) if buffers and self._home.start.exists() else {}
+        start: Mapping[str, torch.Tensor] = Stored(self._home.start) if buffers and exists(self._home.start) else {}
         return {name: tensor_digest(start.get(name, buffer).to(buffer.dtype)) for name, buffer in buffers.items()}
 
     def _vote(self, name: str, tensor: torch.Tensor) -> str:

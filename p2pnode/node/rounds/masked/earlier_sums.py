@@ -14,6 +14,7 @@ from p2pnode.node.membership.decisions import ended_networks
 from p2pnode.node.runtime.startup.unsaved_work import logged_votes
 from p2pnode.storage.homes.home_files import write
 from p2pnode.storage.homes.run_files import about
+from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
 
 SUMS = Format("sums")
@@ -32,7 +33,7 @@ def earlier_sums(home: Home, genesis: Genesis) -> dict[int, list[str]]:
     """
     path = home.changes / "sums.json"
     try:
-        stored = _BY_STEP.validate_python(SUMS.content(about(path), path).get("rounds") if path.exists() else {})
+        stored = _BY_STEP.validate_python(SUMS.content(about(path), path).get("rounds") if exists(path) else {})
     except ValidationError as error:
         raise ConfigError(f"{path}: damaged", remedy="copy it from another site", code="run.damaged-sums") from error
     if not genesis.is_upgrade:
