@@ -142,7 +142,7 @@ class Values:
                 "`aliases`",
                 code="table.unknown-category",
             )
-        return indices.take(rows)
+        return np.asarray(indices[rows])
 
     def _numbers(self, column: Column) -> NDArray[np.float64]:
         """Parses the column's cells as numbers. Empty cells, and texts that the schema lists as missing or zero, give
@@ -159,7 +159,7 @@ class Values:
         numbers = np.full(len(texts), np.nan)
         if self._decimal != "comma" and matching(filled := texts.filter(present), _PLAIN).all():
             numbers[present] = filled.cast(pa.float64()).to_numpy()
-            return numbers.take(rows)
+            return np.asarray(numbers[rows])
         wrong = {mark: present & ~are_numbers(texts, mark) for mark in _MARKS}
         likeliest = min(wrong, key=lambda mark: wrong[mark].sum())
         either = present & matching(texts, _EITHER)
@@ -176,7 +176,7 @@ class Values:
             elif has_types and decimal == "point" and (commas := either & matching(texts, ",")).any():
                 raise self._ambiguous(column.name, int(commas[rows].argmax()))
         numbers[present] = parsed(texts.filter(present), decimal)
-        return numbers.take(rows)
+        return np.asarray(numbers[rows])
 
     def _no_number(self, name: str, index: int, texts: pa.Array, decimal: DecimalMark) -> ConfigError:
         """Returns the error that reports the cells of a column of numbers that are not numbers.
