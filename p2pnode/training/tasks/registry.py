@@ -122,6 +122,7 @@ TASKS: dict[str, TaskDefaults] = {
             local_batch=83,
             momentum=0.9,
             lr=0.5,
+            consensus_lr=0.05,
             lr_decay_every=0,
             parameters=79_510,
         ),

@@ -137,6 +137,10 @@ def test_faulty_plugin_is_reported_with_a_remedy(install, entry, use, code, name
     assert refused.value.remedy
 
 
+def test_mnist_mlp_has_a_rate_at_which_consensus_learns():
+    assert [find("mnist-mlp").schedule(RECIPES[one], {})["lr"] for one in ("consensus", "trimmed")] == [0.05, 0.5]
+
+
 def test_cifar10_has_a_lower_rate_only_in_consensus():
     def rate(recipe, **chosen):
         return find("cifar10").schedule(RECIPES[recipe], chosen)["lr"]
