@@ -131,12 +131,18 @@ class ShortenedUpdates(ChangedUpdates):
         return self.factors * self.sent.shortening
 
 
-class Pulls(NamedTuple):
+class Pulls:
     """A member's clipped pull is its update minus the mean with these `weights`, times its share in `kept`."""
 
-    updates: Updates
-    weights: Array
-    kept: Array
+    def __init__(self, updates: Updates, weights: Array, kept: Array) -> None:
+        self.updates, self.weights, self.kept = updates, weights, kept
+        self._folded: dict[Callable[[Updates], Vector], Vector] = {}
+
+    def folded(self, fold: Callable[[Updates], Vector]) -> Vector:
+        """Returns the folded updates. Judges that share a fold share this pass."""
+        if fold not in self._folded:
+            self._folded[fold] = fold(self.updates)
+        return self._folded[fold]
 
 
 class Aggregate:

@@ -39,7 +39,7 @@ from p2pnode.storage.homes.default_run import default_run
 from p2pnode.storage.homes.run_files import about as about_file
 from p2pnode.storage.homes.run_files import network_of, step_of
 from p2pnode.storage.homes.runs import Runs
-from p2pnode.system.files import exists, following_umask
+from p2pnode.system.files import exists, following_umask, is_file
 from p2pnode.system.json_text import finite
 from p2pnode.training.devices import resolve_devices
 from p2pnode.training.evaluation.scoring import Evaluation
@@ -203,7 +203,7 @@ def _export_run(home: Home, out: Path, source: str | None, *, folder: bool, comp
         return {**result, **export_contributions(None, out)}
     genesis = _genesis(home, NodeConfig.load(home.config))
     result = _export_weights(home, genesis, out, source, folder=folder, compact=compact)
-    if home.start.is_file() and (outside := weights.unsaved_names(weights.Stored(home.start))):
+    if is_file(home.start) and (outside := weights.unsaved_names(weights.Stored(home.start))):
         result["outside_state"] = outside
     if genesis.ends_certified:
         _add_best_round(result, home)
@@ -221,7 +221,7 @@ def _has_trained_statistics(out: Path, start: Path) -> bool:
     """
 
     def means(files: Iterable[Path]) -> set[str]:
-        stored = [weights.Stored(file) for file in files if file.is_file()]
+        stored = [weights.Stored(file) for file in files if is_file(file)]
         return {weights.tensor_digest(one[name]) for one in stored for name in one if name.endswith("running_mean")}
 
     exported = means(out.glob("*model*.safetensors") if out.is_dir() else [out])

@@ -11,6 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from p2pnode.system.files import exists
+
 _UNKNOWN = ""
 """This value identifies a run that no remaining file names, such as one with only a result."""
 
@@ -161,7 +163,7 @@ class _Survey:
         last_step = taken if genesis is None else genesis.steps
         if saved is not None and self._read.about(self._home / _CHECKPOINT).get("step") == str(last_step):
             return saved
-        if model is not None and not (self._home / _CERTIFICATE).exists():
+        if model is not None and not exists(self._home / _CERTIFICATE):
             return model
         earlier = [run for run in others if run not in (self.latest, model)]
         return earlier[-1] if earlier else saved or self.latest

@@ -85,6 +85,11 @@ def exists(path: Path) -> bool:
     return True
 
 
+def is_file(path: Path) -> bool:
+    """Returns whether the path is a regular file, and raises OSError if the system cannot tell; see `exists`."""
+    return exists(path) and path.is_file()
+
+
 def make_folder(path: Path) -> None:
     """Creates a folder durably if it is missing, and deletes the incomplete temporary files that a crash left in it.
 

@@ -38,7 +38,7 @@ def test_attackers_weight_stays_lowered_after_a_change_and_the_report_says_why(t
     after = uvloop.run(work())
     assert (after["member"], after["cause"], after["rounds"]) == ("node4", "length", before["rounds"] + 1)
     page = report.write(homes[0].path).read_text()
-    assert f"node4 had a lowered standing in {after['rounds']} rounds" in page
+    assert f"node4 had a lowered weight in {after['rounds']} rounds" in page
     assert "This proves no attack" in page
 
 

@@ -46,7 +46,11 @@ class _Side(NamedTuple):
 
 
 class Fold:
-    """A linear map from the tensors of these shapes to `width` numbers, which form the `stacks`."""
+    """A linear map from the tensors of these shapes to `width` numbers, which form the `stacks`.
+
+    Attributes:
+        name: tells the folds of different secrets apart.
+    """
 
     def __init__(self, shapes: Shapes, secret: bytes) -> None:
         matrices = _matrices(shapes)
@@ -55,7 +59,8 @@ class Fold:
         self.stacks: list[Stack] = []
         self.width = 0
         self._sides: dict[int, tuple[_Side, _Side]] = {}
-        folded = [(min(height, ROWS), min(width, COLUMNS)) for height, width in matrices]
+        self.name = blake3(secret, derive_key_context="p2pnode name of a fold").hexdigest(4)
+        folded = _folded_shapes(matrices)
         for rows, columns in dict.fromkeys(folded):
             alike, start = [index for index, shape in enumerate(folded) if shape == (rows, columns)], self.width
             for index in alike:
@@ -107,6 +112,16 @@ def _matrices(shapes: Shapes) -> list[tuple[int, int]]:
         elif size:
             matrices.append((size // width, width))
     return [one for one in matrices if one[0]]
+
+
+def _folded_shapes(matrices: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    """A model of many small matrices is folded further, so that they and their axes take little memory beside it."""
+    rows, columns, most = ROWS, COLUMNS, max(ROWS * COLUMNS**2, sum(map(math.prod, matrices)) // ROWS)
+    while True:
+        folded = [(min(height, rows), min(width, columns)) for height, width in matrices]
+        if rows == 1 or sum((height + width) * width for height, width in folded) <= most:
+            return folded
+        rows, columns = rows // 2, columns // 2
 
 
 def _side(length: int, places: int, key: bytes) -> _Side:

@@ -28,6 +28,7 @@ from p2pnode.defence.stages.accounts import FACTOR_MIN, opinions_of
 from p2pnode.defence.stages.axes import Axes
 from p2pnode.defence.stages.fold import ROWS, Fold
 from p2pnode.defence.stages.judge_state import JudgeState
+from p2pnode.defence.stages.outer_step import JUMP
 from p2pnode.defence.updates import Pulls
 from p2pnode.protocols.header import PeerId
 
@@ -95,22 +96,24 @@ class Judge(JudgeState):
     def enter(self, pulls: Pulls) -> None:
         """Enters a round, and changes the opinions of its members."""
         members, f = [*pulls.updates.members], pulls.updates.f
-        rows = self._fold.of(pulls.updates).clip(-_MAGNITUDE_MAX, _MAGNITUDE_MAX)
+        folded = pulls.folded(self._fold.of).clip(-_MAGNITUDE_MAX, _MAGNITUDE_MAX)
+        aggregate = pulls.weights.astype(np.float32) @ folded
+        rows = (folded - aggregate) * pulls.kept.astype(np.float32)[:, None]
+        # A jump on which the sites agree, such as loaded weights, must not drown the rest of the way and of the axes.
+        usual_pull = _median(_lengths(rows))
+        entered = np.float32(clipping(_lengths(aggregate[None]), JUMP * usual_pull)[0])
         if self._me in members:
-            self._learn_axes(rows[members.index(self._me)])
-        aggregate = pulls.weights.astype(np.float32) @ rows
-        rows -= aggregate
-        rows *= pulls.kept.astype(np.float32)[:, None]
+            self._learn_axes(entered * folded[members.index(self._me)])
 
         own, run = self._of_members[members], self._of_run
         own[:, _ROUNDS] += 1
         run[_ALL_ROUNDS] += 1
-        run[_USUAL_PULL] += (_median(_lengths(rows)) - run[_USUAL_PULL]) / run[_ALL_ROUNDS]
-        means = self._entered_means(members, aggregate, rows, own[:, _ROUNDS])
+        run[_USUAL_PULL] += (usual_pull - run[_USUAL_PULL]) / run[_ALL_ROUNDS]
+        means = self._entered_means(members, entered * aggregate, rows, own[:, _ROUNDS])
         of_round, of_run = _Groups(rows, f), _Groups(means[1:], f)
         factors = (
             self._by_length(own, rows, of_round),
-            self._by_work(means, of_run),
+            self._by_work(means, own[:, _ROUNDS] / run[_ALL_ROUNDS], of_run),
             self._by_sway(own, rows, aggregate, of_round, f),
             self._by_drift(own, of_run(_lengths(means[1:]))),
         )
@@ -142,14 +145,15 @@ class Judge(JudgeState):
         own[:, _LENGTH] += (entry - own[:, _LENGTH]) / np.minimum(own[:, _ROUNDS], RECENT_ROUNDS)
         return clipping(np.sqrt(own[:, _LENGTH]), JUDGE_ROOM)
 
-    def _by_work(self, means: Vector, groups: _Groups) -> Array:
+    def _by_work(self, means: Vector, presence: Array, groups: _Groups) -> Array:
         """Only a member's gains count against it, but the usual work has the losses too.
 
         The peers of a site that wins its classes back all lose. By their gains alone, that site would have no room.
         The square makes it useless to exceed the limit. It spares a site that loses ground, which has no gains.
+        The mean pull of a member that was seldom present has more noise, so its work counts less.
         """
         products = np.hstack([axes.products(means) for axes in self._axes])
-        way, work = products[0], products[1:]
+        way, work = products[0], products[1:] * np.sqrt(presence)[:, None]
         limit = JUDGE_ROOM * _median(groups(_lengths(work))) + LEAD * len(work) * float(_lengths(way))
         limit += self._chance**2 * _median(_lengths(means[1:])) * float(_lengths(means[0]))
         return np.square(clipping(groups(_lengths(work.clip(0))), limit))
@@ -176,11 +180,11 @@ class Judge(JudgeState):
             arrays[f"pull.{name}"] = self._means[1 + member]
             arrays[f"measures.{name}"] = self._of_members[member]
             arrays[f"opinion.{name}"] = self._opinions[member : member + 1]
-        return arrays
+        return {f"{self._fold.name}.{name}": array for name, array in arrays.items()}  # Another fold begins anew.
 
 
 def _median(values: Array) -> float:
-    """Returns the upper median, which lies between the values of two honest members."""
+    """Returns the upper median, which f members cannot move beyond the values of the others."""
     return float(np.sort(values)[len(values) // 2])
 
 

@@ -107,7 +107,7 @@ def account_of(figures: Mapping[str, Figures], lowered: Sequence[LoweredJson], t
             seen[one.member][one.trait] = "lately " * one.is_recent + _describe(one) + one.when
     for entry in lowered:
         if _has_low_standing(entry, figures[entry["member"]].trained.covered):
-            words = "the rule has lowered its standing" if entry["mean"] else "the rule has left it out"
+            words = "the rule has lowered its weight" if entry["mean"] else "the rule has left it out"
             seen[entry["member"]]["lowered"] = words
     return {
         "members": [_member(name, one, seen[name]) for name, one in figures.items()],

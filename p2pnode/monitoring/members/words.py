@@ -113,7 +113,7 @@ def describe_lowered(lowered: Sequence[LoweredJson] | None) -> list[str]:
     lines = []
     for one in lowered or ():
         count, also = one["rounds"], "but not" if one["factor"] == 1 else "also"
-        lost = f"had a lowered standing in {count} round{'s' * (count != 1)}, {also} in its last"
+        lost = f"had a lowered weight in {count} round{'s' * (count != 1)}, {also} in its last"
         if not one["mean"]:
             lost = f"was left out in {count} of the steps, {also} in its last"
         lines.append(f"{one['member']} {lost}. Its updates {_CAUSES.get(one['cause'], 'differed from the others’')}.")

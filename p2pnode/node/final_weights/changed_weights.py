@@ -11,6 +11,7 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError
 from p2pnode.node.final_weights.pretrained import Description
+from p2pnode.system.files import is_file
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.tensors import is_dense, same
 
@@ -25,7 +26,7 @@ def with_changed(description: Description, tensors: Mapping[str, Tensor], start:
     Raises:
         ConfigError: if such a tensor lies outside the model that the folder holds.
     """
-    initial: Mapping[str, Tensor] = weights.Stored(start) if start.is_file() else {}
+    initial: Mapping[str, Tensor] = weights.Stored(start) if is_file(start) else {}
     tensors, held = weights.plain_names(tensors), {weights.plain_name(name) for name in description.names.values()}
     known = [name for name in tensors if name in initial and name != weights.BASE and ".original_module." not in name]
     added = {}

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.legacy.formats import Format
 from p2pnode.node.final_weights.records import load_record
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import is_file, replace_file, write_all
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import are_small, matching_folders, pretrained_parameters, unmatched
 from p2pnode.training.parameters.pretrained_folders import candidate_folders
@@ -215,7 +215,7 @@ def _possibly_random(model: nn.Module, names: Mapping[int, str], start: Path) ->
         names: the name of each weight in the trained module, by the `id` of its tensor.
         start: the path of the network's file of initial weights. The file need not exist.
     """
-    missing, initial = unmatched(model), set(weights.Stored(start) if start.is_file() else ())
+    missing, initial = unmatched(model), set(weights.Stored(start) if is_file(start) else ())
     loaded = pretrained_parameters(model)
     unknown = missing.unexplained | {each for each in nn.Module.parameters(model) if not each.requires_grad} - loaded
     travelled = [each for each in unknown if weights.plain_name(names.get(id(each), "")) in initial]

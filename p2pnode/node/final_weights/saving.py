@@ -12,7 +12,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.final_weights import base_files, pretrained
 from p2pnode.node.final_weights.set_labels import set_metadata
 from p2pnode.sitedata.site import export_metadata
-from p2pnode.system.files import exists
+from p2pnode.system.files import exists, is_file
 from p2pnode.training.parameters import weights
 
 
@@ -50,7 +50,7 @@ def folder_description(module: nn.Module, start: Path, compact: Mapping[str, str
         compact: the metadata that `file_content` returns for this module and this file of initial weights.
     """
     description = pretrained.describe(module, start)
-    has_changed = start.is_file() and compact.get(weights.BASE) != weights.read_metadata(start).get(weights.BASE)
+    has_changed = is_file(start) and compact.get(weights.BASE) != weights.read_metadata(start).get(weights.BASE)
     return None if description is not None and description.is_adapter and has_changed else description
 
 

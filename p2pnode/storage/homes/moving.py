@@ -24,7 +24,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.legacy.formats import HOME
 from p2pnode.system.access import require_access
-from p2pnode.system.files import UNFINISHED, exists, flush, make_folder, replace_file, sync, write_all
+from p2pnode.system.files import UNFINISHED, exists, flush, is_file, make_folder, replace_file, sync, write_all
 
 _TOKEN_BYTES = 16
 _CHUNK_BYTES = 2**20
@@ -166,7 +166,7 @@ def _write_archive(home: Home, file: Path, fd: int) -> None:
     output, token = _Output(fd), secrets.token_hex(_TOKEN_BYTES)
     with ZipFile(cast(IO[bytes], output), "w", strict_timestamps=False) as archive:
         for path in sorted(home.path.rglob("*")):
-            if path.is_file() and path not in _left_out(home) and path.suffix != UNFINISHED:
+            if is_file(path) and path not in _left_out(home) and path.suffix != UNFINISHED:
                 archive.write(path, path.relative_to(home.path))
         archive.comment = token.encode()
         output.end = bytearray()

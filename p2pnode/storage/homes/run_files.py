@@ -14,7 +14,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings import check
 from p2pnode.config.site.home import RUN_FILES, Home
 from p2pnode.errors import ConfigError, disk_errors
-from p2pnode.system.files import UNFINISHED
+from p2pnode.system.files import UNFINISHED, is_file
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, RESULTS_BYTES_MAX, read_json
 
 NAMES = Home(Path())
@@ -30,7 +30,7 @@ def files_in(folder: Path) -> list[Path]:
     """
     with disk_errors(folder):
         found = (path for name in RUN_FILES for path in (folder / name, *sorted((folder / name).rglob("*"))))
-        return [path.relative_to(folder) for path in found if path.is_file() and path.suffix != UNFINISHED]
+        return [path.relative_to(folder) for path in found if is_file(path) and path.suffix != UNFINISHED]
 
 
 def genesis_in(file: Path) -> Genesis | None:

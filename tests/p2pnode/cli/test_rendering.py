@@ -170,7 +170,7 @@ def test_status_of_an_earlier_release_says_whose_weight_was_lowered_and_why():
     recovered = {"member": "node2", "factor": 1.0, "rounds": 1, "mean": 0.999, "cause": "setback"}
     assert not printed(account_table(account_in(STATUS)), 200)
     text = printed(account_table(account_in({**STATUS, "lowered": [recovered]})), 200)
-    assert text.startswith("node2 had a lowered standing in 1 round, but not in its last")
+    assert text.startswith("node2 had a lowered weight in 1 round, but not in its last")
     assert "Its updates undid" in text
     assert "proves no attack" in text
 

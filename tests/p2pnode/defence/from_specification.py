@@ -290,17 +290,19 @@ class Judge:
         z = (x - g) * (k / k.max())[:, None]
         self.t += 1
         self.ti[i] += 1
-        self.G += (g - self.G) / self.t
+        e = min(1, K.JUMP * mid(norm(z, axis=1)) / norm(g))
+        self.G += (e * g - self.G) / self.t
         self.P[i] += (z - self.P[i]) / self.ti[i, None]
         self.R += (mid(norm(z, axis=1)) - self.R) / self.t
         if self.me in members:
-            self.learn(x[members.index(self.me)])
+            self.learn(e * x[members.index(self.me)])
 
         recent = np.minimum(self.ti[i], K.RECENT_ROUNDS)
         lengths = np.sqrt(self.products(z, z) @ np.concatenate([weights for _, weights in self.axes]))
         gamma = group_pull(lengths, z, f)
         self.L[i] += (np.minimum(gamma**2 / mid(gamma) ** 2, 2 ** (63 / 4)) - self.L[i]) / recent
         work, way = self.products(self.P[i], self.G), self.products(self.G, self.G)
+        work *= np.sqrt(self.ti[i, None] / self.t)
         gains, whole, drift = (group_pull(norm(v, axis=1), self.P[i], f) for v in (work.clip(0), work, self.P[i]))
         r = hi(f + 1, norm(z, axis=1))
         if r * norm(g) > 0:

@@ -1,5 +1,6 @@
 """The judges lower the pulls that can do harm, and leave honest sites their say."""
 
+import math
 from functools import cache
 
 import numpy as np
@@ -418,3 +419,28 @@ def test_site_whose_inputs_are_in_the_wrong_order_is_lowered():
         rows[0] = np.roll(rows[0].reshape(SHAPE), SHAPE[1] // 3, axis=1).ravel()
 
     assert Network().run(40, change).causes.keys() == {0}
+
+
+def test_jump_on_which_the_sites_agree_does_not_blind_the_judges():
+    def factor(jump):
+        network = Network().run(1, lambda rows, _: np.add(rows, jump * direction(UNFELT, seed=1), out=rows))
+        return network.run(100, pulling(direction(UNFELT))).factors[0]
+
+    assert factor(1000) < 1.5 * factor(0) < 0.75
+
+
+def test_member_that_joins_a_model_at_rest_is_not_named():
+    network = Network(liars=0, unlike=0).run(300, absent=[0]).run(30)
+    assert network.model.accounts.lowered() == {}
+
+
+def test_judge_with_another_secret_begins_anew():
+    judge = Judge(Fold([SHAPE], b"another"), "01234", 1)
+    judge.restore(Network().run(20, pulling(flat_noise)).judges[1].state())
+    assert not judge.opinions().any()
+
+
+@pytest.mark.parametrize(("shapes", "members"), [([(8, 768), (768, 8)] * 72, 4), ([(32, 32, 3, 3)] * 108, 64)])
+def test_state_for_many_small_tensors_is_no_larger_than_three_models(shapes, members):
+    state = Judge(Fold(shapes, b"a"), [*map(str, range(members))], 0).state()
+    assert sum(one.nbytes for one in state.values()) < 3 * 4 * sum(map(math.prod, shapes))

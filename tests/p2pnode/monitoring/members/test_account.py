@@ -52,7 +52,7 @@ def test_node_whose_model_differs_from_its_peers_does_not_name_itself():
 @pytest.mark.parametrize(
     ("factor", "rounds", "mean", "words"),
     [
-        (0.1, 3, 0.5, "lowered its standing"),
+        (0.1, 3, 0.5, "lowered its weight"),
         (0.8, 3, 0.5, ""),
         (0.8, 25, 0.5, "lowered its"),
         (1, 20, 0, "left it out"),
