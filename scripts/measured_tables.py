@@ -7,23 +7,31 @@ import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
+from itertools import combinations
 from pathlib import Path
+from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.attacks import worst_cases
 from benchmarks.headline import byzfl_attacks, cifar
 from benchmarks.headline import table as headline
 from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, UNDEFENDED
-from benchmarks.quality.attacked import MASKED, Grid
+from benchmarks.quality.attacked import MARK, MASKED, Grid
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.results import MEASURED, Result, Results, Run
+from benchmarks.quality.training import share_closed
 from p2pnode.aggregation.registry import ROTATED
+from p2pnode.testbed.attacks.registry import WORST
 from p2pnode.testbed.experiments.grid import NO_ATTACK
 
 ROOT = Path(__file__).resolve().parents[1]
 
 _SHORT_RUNS = MEASURED / "under-attack.jsonl"
+
+SEARCHED, SEARCHED_SEEDS = MEASURED / "ordinary-sites.jsonl", (21, 22, 23)
+
+_FORMER_RULE = "judged-huber-mean of 1.2.0"
 
 _ACCURACIES, _LOSSES = ("mlp", "text", "lora", "sgd", "cnn"), ("table", "vae", "gpt")
 
@@ -138,43 +146,61 @@ def _resnet() -> str:
         return [name, *(curve[one] for one in rounds), f"{100 * result.score:.1f} % ({result.loss:.2f})"]
 
     head = "accuracy (loss) after round", *map(str, (*rounds, cifar.ROUNDS))
-    return _markdown(head, (cells(run, known.require(run)) for run in cifar.runs(known)))
+    return _markdown(head, (cells(run, known.require(run)) for run in cifar.runs()))
 
 
 def _lenet() -> str:
-    rows = list(cifar.rows(Results(cifar.STORED, read_only=True)))
-    cells = {(row.model, row.attack): _with_loss(row.accuracy, row.loss) for row in rows}
-    attacks = [row.attack for row in rows if row.model == cifar.SMALL]
-    rates = {f"at the rate {cifar.HIGH_RATE}": cifar.FASTER, "at the task's rate": cifar.SMALL}
-    head = "accuracy (loss)", *("the attacker is absent" if one == ABSENT else f"`{one}`" for one in attacks)
-    return _markdown(head, ([rate, *(cells[model, one] for one in attacks)] for rate, model in rates.items()))
+    rows = [row for row in cifar.rows(Results(cifar.STORED, read_only=True)) if row.model == cifar.SMALL]
+    head = "", *("the attacker is absent" if row.attack == ABSENT else f"`{row.attack}`" for row in rows)
+    return _markdown(head, [["accuracy (loss)", *(_with_loss(row.accuracy, row.loss) for row in rows)]])
+
+
+def _searched() -> str:
+    """Has a row for each workload whose searches are stored. A share is the mean of the seeds' shares."""
+    known = Results(SEARCHED, read_only=True)
+
+    def is_complete(grid: Grid) -> bool:
+        runs = [grid.run(f"default {WORST}", seed) for seed in SEARCHED_SEEDS]
+        return known.of_all([*runs, *(run._replace(rule=_FORMER_RULE) for run in runs)]) is not None
+
+    def cells(grid: Grid) -> list[str]:
+        def scores(name: str, rule: str | None = None) -> list[float]:
+            runs = (grid.run(name, seed) for seed in SEARCHED_SEEDS)
+            return [known.require(run._replace(rule=rule or run.rule)).score for run in runs]
+
+        def mark(seed: int) -> float:
+            sites = combinations(map(str, range(grid.n - grid.f)), grid.f)
+            found = (known.get(grid.run(f"{MARK} {','.join(absent)}", seed)) for absent in sites)
+            return min(one.score for one in found if one)
+
+        alone, marks = scores("alone"), [*map(mark, SEARCHED_SEEDS)]
+        worst = [scores(f"default {WORST}", rule) for rule in (_FORMER_RULE, None)]
+        shares = (100 * fmean(map(share_closed, each, alone, marks)) for each in worst)
+        return [
+            f"`{grid.workload}`" + ", two attackers of seven" * (grid.f == 2),
+            *(f"{100 * fmean(each):.1f} %" for each in (alone, marks, scores("absent"))),
+            *(f"{100 * fmean(each):.1f} % ({share:.0f})" for each, share in zip(worst, shares, strict=True)),
+        ]
+
+    head = "accuracy (share)", "one site alone", "two-site mark", "attacker absent", "attacked, in 1.2.0", "attacked"
+    grids = (grid for grid in worst_cases.stored_grids(known) if is_complete(grid))
+    return _markdown(head, map(cells, grids))
 
 
 TABLES: dict[str, Callable[[], str]] = {
     "headline": _headline,
     "ResNet": _resnet,
     "LeNet": _lenet,
+    "searched": _searched,
     "attacks of ByzFL": _attacks_of_byzfl,
     "long runs": partial(
         _long_runs,
         {
             "one site alone": _Column("alone"),
-            "`consensus`, attacker absent": _Column("absent"),
-            "`consensus`": _Column("default"),
-            "`consensus`, after 5,000 rounds": _Column("default", rounds=5000),
-            "with secure aggregation": _Column("default", MASKED),
+            "`consensus` with secure aggregation": _Column("default", MASKED),
             "`trimmed`": _Column("default", "trimmed"),
             "with `rotated-trimmed-mean`, as under slices": _Column("default", "trimmed", rule=ROTATED),
-            "undefended": _Column("undefended"),
-        },
-    ),
-    "long runs with two attackers": partial(
-        _long_runs,
-        {
-            "one site alone": _Column("alone", f=2),
-            "`consensus`, attackers absent": _Column("absent", f=2),
-            "`consensus`": _Column("default", f=2),
-            "undefended": _Column("undefended", f=2),
+            "undefended": _Column("undefended", MASKED),
         },
     ),
     "no attacker": partial(

@@ -2,8 +2,9 @@
 
 import json
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated
@@ -18,7 +19,7 @@ from benchmarks.quality.network import LOCAL_STEPS, for_scripts, require_complet
 from benchmarks.quality.results import MEASURED, Result, Results, Run
 from benchmarks.quality.workloads import SITES
 from p2pnode.config.site.home import Home
-from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED, STEADY
+from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 from p2pnode.testbed.experiments.grid import NO_ATTACK
 from p2pnode.testbed.experiments.provenance import rule_for
 from p2pnode.testbed.simulation.outcome import share_reached
@@ -33,10 +34,8 @@ SCORE_EVERY = 25
 SMALL, LARGE = "LeNet", "ResNet-32"
 """The small model is that of the task `cifar10`. Its sites run in one process, on the search's seed."""
 
-HIGH_RATE, REPEATED = 0.03, 3
-"""The small model meets all attacks at the large one's learning rate, and so many of the worst at the task's own."""
-
-FASTER = f"{SMALL} at {HIGH_RATE}"
+ATTACKS = "sink", "huge", "climb"
+"""These steady attacks harm the small model most. The large one meets the first."""
 
 COOLDOWN = 0.5
 """The large model trains again with a learning rate that falls to zero in this last share of the run."""
@@ -67,48 +66,33 @@ def cifar(
     ] = Path("cifar.jsonl"),
     as_json: AsJson = False,
 ) -> None:
-    """Five real nodes of consensus on CIFAR-10: all honest, and under the worst steady attack.
+    """Five real nodes of consensus on CIFAR-10: all honest, and under a steady attack.
 
     It prints our stored runs. With --data-dir, it trains again, which takes two cores about three hours.
-    The small network of the task cifar10 chooses the attack. Both runs are repeated with a cooldown of the learning
-    rate.
+    Both runs are repeated with a cooldown of the learning rate.
+    The small network of the task cifar10 meets three attacks.
     """
     known = Results(STORED, read_only=True) if data_dir is None else Results(results)
     if data_dir is not None:
         torch.set_num_threads(1)
         with unpacked(data_dir) as folder:
-            _train_small(known, _small(folder, HIGH_RATE), STEADY)
-            _train_small(known, _small(folder), _worst_attacks(known))
-            for run in tracked(runs(known)):
+            for attack in tracked((ABSENT, *ATTACKS)):
+                if known.get(run := _small().run(RECIPE, attack, SEARCH_SEED)) is None:
+                    known.add(run, _small(folder).train(RECIPE, attack, SEARCH_SEED))
+            for run in tracked(runs()):
                 if known.get(run) is None:
                     known.add(run, on_real_nodes(run, folder))
     report(rows(known), as_json, f"CIFAR-10 after {ROUNDS} rounds")
 
 
-def _small(folder: Path | None = None, lr: float | None = None) -> Setting:
-    return Setting(folder, "cifar10", ROUNDS * LOCAL_STEPS, ALPHA, lr)
+def _small(folder: Path | None = None) -> Setting:
+    return Setting(folder, "cifar10", ROUNDS * LOCAL_STEPS, ALPHA)
 
 
-def _train_small(known: Results, small: Setting, attacks: Sequence[str]) -> None:
-    for attack in tracked((ABSENT, *attacks)):
-        if known.get(run := small.run(RECIPE, attack, SEARCH_SEED)) is None:
-            known.add(run, small.train(RECIPE, attack, SEARCH_SEED))
-
-
-def _worst_attacks(known: Results) -> list[str]:
-    """Returns the steady attacks that have harmed the small model most, the worst one first."""
-    small = _small(lr=HIGH_RATE)
-    return sorted(STEADY, key=lambda one: known.require(small.run(RECIPE, one, SEARCH_SEED)).score)[:REPEATED]
-
-
-def runs(known: Results) -> list[Run]:
-    """Returns the runs of real nodes. Their attack is the worst of those that `known` has for the small model."""
-
-    def run(model: str, column: str) -> Run:
-        return Run(model, SEED, column, rule_for(RECIPE), ROUNDS * LOCAL_STEPS, LOCAL_STEPS)
-
-    attack = _worst_attacks(known)[0]
-    return [run(model, column) for model in (LARGE, COOLED) for column in (NO_ATTACK, attack)]
+def runs() -> list[Run]:
+    """Returns the runs of real nodes."""
+    chosen = product((LARGE, COOLED), (NO_ATTACK, ATTACKS[0]))
+    return [Run(model, SEED, attack, rule_for(RECIPE), ROUNDS * LOCAL_STEPS, LOCAL_STEPS) for model, attack in chosen]
 
 
 def rows(known: Results) -> Iterator[Row]:
@@ -118,11 +102,9 @@ def rows(known: Results) -> Iterator[Row]:
         minutes = None if one.seconds is None else one.seconds / 60
         return Row(model, str(run.rule), run.column, 100 * one.score, one.loss, reached, minutes)
 
-    for attack in (ABSENT, *STEADY):
-        yield row(FASTER, _small(lr=HIGH_RATE).run(RECIPE, attack, SEARCH_SEED))
-    for attack in (ABSENT, *_worst_attacks(known)):
+    for attack in (ABSENT, *ATTACKS):
         yield row(SMALL, _small().run(RECIPE, attack, SEARCH_SEED))
-    for run in runs(known):
+    for run in runs():
         yield row(run.workload, run)
 
 

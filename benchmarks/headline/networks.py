@@ -68,21 +68,16 @@ def rule_and_rate(network: str) -> tuple[str, float]:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """Five sites, split by Dirichlet(`alpha`), each compute so many `gradients`. All else has its default.
-
-    An `lr` replaces the task's learning rate, except in the networks of ByzFL.
-    """
+    """Five sites, split by Dirichlet(`alpha`), each compute so many `gradients`. All else has its default."""
 
     data_dir: Path | None
     task: str = f"{ROOT}/examples/non_iid.py:task"
     gradients: int = 6000
     alpha: float = 0.1
-    lr: float | None = None
 
     def run(self, network: str, attack: str, seed: int) -> Run:
         """Returns the name under which a training is stored."""
-        name = network if self.lr is None else f"{network} at {self.lr:g}"
-        recipe, run = network.removeprefix(REAL), Run(name, seed, attack, steps=self.gradients)
+        recipe, run = network.removeprefix(REAL), Run(network, seed, attack, steps=self.gradients)
         if recipe not in recipe_templates.RECIPES:
             return run._replace(rule=None if recipe == ALONE else recipe)
         return run._replace(rule=rule_for(recipe), local_steps=recipe_templates.RECIPES[recipe].local_steps)
@@ -101,7 +96,7 @@ class Setting:
             "attack": attack,
             "seed": seed,
             "server": is_byzfl,
-            "lr": rule_and_rate(network)[1] if is_byzfl else self.lr,
+            "lr": rule_and_rate(network)[1] if is_byzfl else None,
             "lr_cooldown": None if recipe in RECIPES else _COOLDOWN,
         }
         trial = TrialSettings.model_validate({key: one for key, one in settings.items() if one is not None}).trial()

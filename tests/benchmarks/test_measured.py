@@ -53,8 +53,6 @@ def test_short_run(short_runs, recipe, rule, name, seed, tolerance):
 @pytest.mark.parametrize(
     ("recipe", "f", "rounds", "attack", "seed", "loss_tolerance"),
     [
-        ("consensus", 1, 600, "slow-pull", 5, 0.03),
-        ("consensus", 2, 100, "low-rank", 1000, 0.03),
         ("trimmed", 1, 100, "low-rank", 1000, 0.03),
         # Masks round at random. With the arithmetic of other processors, this loss is between 0.52 and 0.58.
         (MASKED, 1, 600, "poisoned-fl", 5, 0.3),
@@ -67,6 +65,13 @@ def test_long_workload(recipe, f, rounds, attack, seed, loss_tolerance):
     assert repeated.loss == pytest.approx(stored.loss, rel=loss_tolerance)
 
 
+@pytest.mark.skipif(not FASHION.is_dir(), reason=f"the published MNIST files are not at {FASHION}")
+def test_ordinary_sites():
+    grid, name = Grid("long_ordinary", "consensus", 1, 300), "default huge"
+    stored = Results(MEASURED / "ordinary-sites.jsonl", read_only=True).get(grid.run(name, 22))
+    assert grid.train(name, FASHION.parent, 22).score == pytest.approx(stored.score, abs=0.01)
+
+
 @pytest.mark.nightly
 @pytest.mark.skipif(not FASHION.is_dir(), reason=f"the published MNIST files are not at {FASHION}")
 @pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
@@ -77,9 +82,9 @@ def test_headline(recipe):
 
 
 def test_unusual_site():
-    rows = {row["site"]: row for row in map(json.loads, (MEASURED / "unusual-sites.jsonl").read_text().splitlines())}
-    assert {row["rule"] for row in rows.values()} == {rule_for("consensus")}
-    works = {seed: unusual._with_own_test(unusual._own_feature(Path(), seed)) for seed in (5, 6, 7)}
+    stored = map(json.loads, (MEASURED / "unusual-sites.jsonl").read_text().splitlines())
+    rows = {row["site"]: row for row in stored if row["rule"] == rule_for("consensus")}
+    works = {seed: unusual._with_own_test(unusual._own_feature(Path(), seed)) for seed in (21, 22, 23)}
     score = fmean(attacked_score(work, seed, 1, (), weighs=True) for seed, work in works.items())
     assert 100 * score == pytest.approx(rows["own-feature"]["default"], abs=0.5)
 

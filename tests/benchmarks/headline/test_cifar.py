@@ -1,4 +1,4 @@
-"""The runs on CIFAR-10 have the worst steady attack, and real nodes repeat it."""
+"""The runs on CIFAR-10, in one process and on real nodes."""
 
 import json
 
@@ -8,46 +8,31 @@ from typer.testing import CliRunner
 
 from benchmarks.app import app
 from benchmarks.headline import cifar, resnet
-from benchmarks.headline.networks import ABSENT, ROOT, Setting
+from benchmarks.headline.networks import ROOT, Setting
 from benchmarks.quality.results import Result, Results, Run
 from p2pnode.errors import ConfigError
 
 pytestmark = pytest.mark.long
 
 
-def test_real_nodes_get_the_worst_steady_attack_and_no_run_is_repeated(monkeypatch, tmp_path):
-    trained, scores = [], {ABSENT: 0.1, "drift": 0.2}
-    monkeypatch.setattr(Setting, "train", lambda _, _network, attack, _seed: Result(scores.get(attack, 0.5)))
+def test_real_nodes_train_with_and_without_an_attack_and_no_run_is_repeated(monkeypatch, tmp_path):
+    trained = []
+    monkeypatch.setattr(Setting, "train", lambda *_: Result(0.5))
     monkeypatch.setattr(cifar, "on_real_nodes", lambda run, _: trained.append(run) or Result(0.7))
     command = f"cifar --data-dir {tmp_path} --results {tmp_path}/runs.jsonl --json"
     first, second = (CliRunner().invoke(app, command, catch_exceptions=False).stdout for _ in range(2))
     assert [(run.workload, run.column, run.rule) for run in trained] == [
         (cifar.LARGE, "none", "judged-huber-mean"),
-        (cifar.LARGE, "drift", "judged-huber-mean"),
+        (cifar.LARGE, "sink", "judged-huber-mean"),
         (cifar.COOLED, "none", "judged-huber-mean"),
-        (cifar.COOLED, "drift", "judged-huber-mean"),
+        (cifar.COOLED, "sink", "judged-huber-mean"),
     ]
     assert first == second
     assert [json.loads(line)["accuracy"] for line in first.splitlines()[-4:]] == pytest.approx([70] * 4)
 
 
-def test_small_model_meets_its_worst_attacks_again_at_the_lower_rate(monkeypatch, tmp_path):
-    trained, scores = [], {ABSENT: 0.1, "drift": 0.2, "climb": 0.3, "huge": 0.4}
-
-    def train(setting, network, attack, seed):
-        trained.append((setting.trial(network, attack, seed).training().lr, attack))
-        return Result(scores.get(attack, 0.5))
-
-    monkeypatch.setattr(Setting, "train", train)
-    monkeypatch.setattr(cifar, "on_real_nodes", lambda *_: Result(0.7))
-    CliRunner().invoke(app, f"cifar --data-dir {tmp_path} --results {tmp_path}/runs.jsonl", catch_exceptions=False)
-    assert trained[-5:] == [(cifar.HIGH_RATE, "climb"), *((0.01, attack) for attack in scores)]
-
-
 def test_missing_run_is_named():
-    with pytest.raises(
-        ConfigError, match=r"lack a run of consensus at 0.03, seed 1000, .*, with the rule judged-huber-mean"
-    ):
+    with pytest.raises(ConfigError, match=r"lack a run of consensus, seed 1000, .*, with the rule judged-huber-mean"):
         list(cifar.rows(Results(None)))
 
 
@@ -61,8 +46,6 @@ def test_command_without_data_prints_the_figures_of_the_manual():
     assert f"costs `consensus` {honest - attacked:.1f} points" in section
     honest, attacked = accuracy[cifar.COOLED]
     assert f"and {honest - attacked:.1f} if that rate cools down" in section
-    others = sorted(accuracy[cifar.FASTER][1:])[cifar.REPEATED :]
-    assert f"five steady attacks leave {others[0]:.0f} to {others[-1]:.0f} %" in section
 
 
 def test_network_has_the_depth_of_its_name():
