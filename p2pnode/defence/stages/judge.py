@@ -188,6 +188,6 @@ def _median(values: Array) -> float:
     return float(np.sort(values)[len(values) // 2])
 
 
-def _lengths(rows: Vector) -> Array:
+def _lengths(rows: Vector | Array) -> Array:
     lengths: Array = np.sqrt(np.einsum("...b,...b->...", rows, rows, dtype=np.float64))
     return lengths
