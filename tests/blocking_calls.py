@@ -22,7 +22,8 @@ from tests.test_imports import modules
 _PASS_ON = ("p2pnode.system.files", "p2pnode.system.user_files", "p2pnode.errors")
 """These modules block on behalf of their callers."""
 
-_QUICK = {"getpid", "fspath", "urandom", "cpu_count", "sched_getaffinity", "_path_normpath", "getcwd", "strerror"}
+_QUICK = {"getpid", "fspath", "urandom", "cpu_count", "sched_getaffinity", "getcwd", "strerror"}
+_QUICK |= {"_path_normpath", "_path_splitroot_ex"}
 """These functions of the operating system wait for nothing."""
 
 _WAITS = {"Condition.wait", "Thread.join", "Popen.wait"}

@@ -10,7 +10,7 @@ from scripts import core_coverage
 pytestmark = pytest.mark.long
 
 
-CAP = "from p2pnode.aggregation.weight_cap import weight_cap; weight_cap([9, 1, 1, 1], 1)"
+CAP = "from p2pnode.aggregation.weight_cap import weight_cap; weight_cap([9, 1, 1, 1], 1); weight_cap([1] * 4, 1)"
 
 CHILDREN = {
     "exits": f"subprocess.run([sys.executable, '-c', {CAP!r}])",
@@ -39,7 +39,7 @@ def test_branches_of_a_child_process_count(measured, child):
 
 def test_too_few_branches_fail(measured, capsys):
     assert not core_coverage.report(measured(CAP.replace("9", "1")))
-    assert "Branches alone: 50.0 %, 1 of 2." in capsys.readouterr().out
+    assert "Branches alone: 25.0 %, 1 of 4." in capsys.readouterr().out
 
 
 def test_measured_process_still_sees_the_default_action_of_sigterm(measured):

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from p2pnode.defence.stages import accounts
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.protocols.rounds.effects import AdoptState
 from p2pnode.testbed.simulation.invariants import Violation
@@ -17,6 +18,12 @@ STEPS = 8
 SCHEDULES = "crash", "power-cut", "isolate-one"
 
 
+@pytest.fixture(autouse=True)
+def recorded(monkeypatch):
+    """These runs are too short for the judges to halve a weight, so the record takes smaller losses too."""
+    monkeypatch.setattr(accounts, "_REPORTED_BELOW", 0.8)
+
+
 class Forgetful(RoundNetwork):
     """Its nodes crash amid the rounds, and keep no round before their checkpoints. So a late node fetches a state."""
 
@@ -24,7 +31,7 @@ class Forgetful(RoundNetwork):
         train = training_settings("digits", "consensus", STEPS, local_batch=4, momentum=0.0, lr=0.03)
         chosen = {"nodes": 5, "steps": STEPS, "train": train, "options": (("local_steps", 2), ("outer_momentum", 0.9))}
         self.events = Counter()
-        super().__init__(scenario("consensus", ("ipm=10",), SCHEDULES[seed % len(SCHEDULES)], **chosen), seed)
+        super().__init__(scenario("consensus", ("noise",), SCHEDULES[seed % len(SCHEDULES)], **chosen), seed)
         self.speeds, self.random_faults = Speeds(0.1, 0.1), Random(seed)
 
     def _has_dropped(self, process, slot):

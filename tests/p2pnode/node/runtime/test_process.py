@@ -122,9 +122,9 @@ def last_words(home):
 def refuse(monkeypatch, name, number):
     real = getattr(os, name)
 
-    def call(first, *more):
-        if not isinstance(first, int) and "/pytest-of-" not in str(first):
-            return real(first, *more)
+    def call(first, *more, **options):
+        if not isinstance(first, int) and ("/pytest-of-" not in str(first) or "dir_fd" in options):
+            return real(first, *more, **options)  # pytest removes its folders by `dir_fd`.
         raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(os, name, call)
