@@ -20,6 +20,7 @@ import sysconfig
 import tempfile
 import time
 import traceback
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
 from importlib import import_module
@@ -105,6 +106,8 @@ class NodeReport(TypedDict):
 
 def main() -> None:
     """Serve orders until standard input ends."""
+    # The only other threads are the idle ones of OpenBLAS and of Arrow's allocator, and both prepare for a fork.
+    warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning, __name__)
     nodes: dict[int, StartOrder] = {}
     wake_read, wake_write = os.pipe()
     os.set_blocking(wake_write, False)
