@@ -65,8 +65,12 @@ def _of_outer_step(present: Genesis, following: Genesis, step: int) -> str | Non
     settings = present.resolved_recipe.consensus
     if settings is None or not settings.outer_momentum:
         return None
-    before, after = (outer_rate(settings, step, one.training.steps) for one in (present, following))
-    last = outer_rate(settings, following.training.steps, following.training.steps)
+
+    def rate(genesis: Genesis, at: int) -> float:
+        is_judged = genesis.f > 0 and genesis.resolved_recipe.judges_work and not genesis.training.newton
+        return outer_rate(settings, at, genesis.training.steps, is_judged)
+
+    before, after, last = rate(present, step), rate(following, step), rate(following, following.training.steps)
     return f"the outer step's rate {_moves(before, after)} at step {step}, and falls to {last:.3g} by the new end"
 
 

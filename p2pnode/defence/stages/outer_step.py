@@ -75,9 +75,9 @@ The outer step makes such a weight exactly zero. The tolerance allows for roundi
 """
 
 
-def outer_rate(settings: Consensus, step: int, steps: int, last_rate: float = LAST_RATE) -> float:
+def outer_rate(settings: Consensus, step: int, steps: int, is_judged: bool) -> float:
     """Returns the rate of an outer step with momentum in round `step` of a run with so many `steps`."""
-    left = min(1.0, 2 * (steps - step) / steps)
+    left, last_rate = min(1.0, 2 * (steps - step) / steps), JUDGED_LAST_RATE if is_judged else LAST_RATE
     return settings.outer_lr * (last_rate + (1 - last_rate) * left)
 
 
@@ -142,7 +142,7 @@ class OuterStep:
     """
 
     def __init__(self, settings: Consensus, length: int, steps: int, memory: float, is_judged: bool = False) -> None:
-        self._last_rate = JUDGED_LAST_RATE if is_judged else LAST_RATE
+        self._is_judged = is_judged
         self._settings, self._length, self._steps = settings, length, steps
         self._reach = MOMENTUM_REACH * min(1.0, memory)
         self.momentum = np.zeros(kernels.padded(length) if settings.outer_momentum else 0, np.float32)
@@ -195,7 +195,7 @@ class OuterStep:
         # The momentum is shortened, because it would otherwise multiply the learning rate where sites agree.
         if length > (reach := self._reach * usual_length):
             inherited *= reach / length
-        return inherited, beta, outer_rate(self._settings, step, self._steps, self._last_rate)
+        return inherited, beta, outer_rate(self._settings, step, self._steps, self._is_judged)
 
     def _nesterov(self, inherited: float, beta: float, rate: float) -> kernels.Nesterov:
         # The sparse codec sends a zero for most weights that changed, so there a zero does not show that the sites left

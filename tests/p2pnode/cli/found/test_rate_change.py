@@ -51,3 +51,9 @@ def test_sites_with_their_own_code_are_told_to_fit_their_schedules(tmp_path):
     assert "unless the task has its own optimizer" in note
     assert "each site must fit that schedule to the new length of 50 rounds" in note
     assert "outer" not in note
+
+
+@pytest.mark.parametrize(("f", "before", "last"), [(0, 0.308, 0.21), (1, 0.196, 0.07)])
+def test_outer_rate_is_that_of_the_networks_own_rule(tmp_path, f, before, last):
+    _, homes = found_network(tmp_path, 4, f, steps=100, recipe={"name": "consensus", "local_steps": 10})
+    assert f"rises from {before} to 0.7 at step 90, and falls to {last} by the new end" in told(homes[0], 90, 200)
