@@ -17,7 +17,7 @@ from p2pnode.training.datasets.partition import partition
 
 _ERASE = "--attack erase-class={commonest}"
 CASES = {
-    "unbalanced": "--byzantine 0 --f 1",
+    "unbalanced": "--no-balance --byzantine 0 --f 1",
     "calm": "--balance --byzantine 0 --f 1",
     "zero": "--balance --attack zero",
     "ipm": "--balance --attack ipm=search",

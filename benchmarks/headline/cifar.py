@@ -118,6 +118,7 @@ def on_real_nodes(run: Run, data_dir: Path, task: str = TASK) -> Result:
     rounds = (run.steps or 0) // LOCAL_STEPS
     options = f"--recipe {RECIPE} --rule {run.rule} --nodes {SITES} --f {F} {attack} --alpha {ALPHA} --seed {run.seed}"
     options += f" --steps {rounds} --patience 60 --score-every {SCORE_EVERY} --evaluations 1 --no-rollback --json"
+    options += " --no-balance"
     if run.workload == COOLED:
         options += f" --lr-cooldown {COOLDOWN}"
     began = time.monotonic()

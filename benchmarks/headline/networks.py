@@ -93,6 +93,7 @@ class Setting:
             "nodes": SITES,
             "byzantine": F,
             "alpha": self.alpha,
+            "balance": False,
             "attack": attack,
             "seed": seed,
             "server": is_byzfl,

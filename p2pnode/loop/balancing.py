@@ -213,9 +213,14 @@ def share(ranks: Ranks) -> None:
     if not ranks.several:
         return
     correction = getattr(_last, "attached", None) or active()
-    shared = ranks.floats(() if correction is None else [correction.floor, *(correction.present_shares() or ())])
+    shared = ranks.floats(
+        ()
+        if correction is None
+        else [correction.floor, callable(correction.shares), *(correction.present_shares() or ())]
+    )
     if shared and correction is not None and not ranks.leads:
-        correction.floor, correction.shares = shared[0], (lambda: shared[1:]) if shared[1:] else None
+        correction.floor, is_counted, shares = shared[0], shared[1], tuple(shared[2:])
+        correction.shares = (lambda: shares) if is_counted else shares or None
 
 
 def unused() -> list[Finding]:

@@ -2,12 +2,8 @@
 
 from dataclasses import replace
 
-import torch
-from torch import Tensor
-
 from p2pnode.config.class_shares import AGREED, IN_A_SCRIPT, SKEWED_LABELS
 from p2pnode.config.genesis import Genesis
-from p2pnode.errors import ConfigError
 from p2pnode.sitedata.class_counts import CommonCounts
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training.datasets.samples import Samples
@@ -59,10 +55,9 @@ def skew_notes(genesis: Genesis, samples: Samples, classes: int = 0, *, script: 
     """
     if genesis.training.balance or genesis.training.newton or genesis.training.privacy is not None or not genesis.f:
         return []
-    from p2pnode.training.balance import classes_in, counts_of
+    from p2pnode.training.balance import counts_of, listed_classes
 
-    found = None if (labels := _known_labels(samples)) is None else classes_in(labels)
-    if found is None:
+    if (found := listed_classes(samples)) is None:
         return []
     counts = counts_of(found)
     classes, size = max(classes, len(counts), 2), float(counts.sum())
@@ -73,12 +68,3 @@ def skew_notes(genesis: Genesis, samples: Samples, classes: int = 0, *, script: 
         f"{SKEWED_LABELS}: its commonest of {classes} classes has {counts.max() / size:.0%} of the samples. If other "
         f"sites have other shares, an attacker costs more accuracy. Remedy: {remedy}"
     ]
-
-
-def _known_labels(samples: Samples) -> Tensor | None:
-    try:
-        if samples.tensors is not None:
-            return samples.labels
-        return torch.as_tensor(getattr(samples.source, "targets", ()), device="cpu")
-    except ConfigError, TypeError, ValueError, RuntimeError:
-        return None

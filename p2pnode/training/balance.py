@@ -1,11 +1,15 @@
 """Corrects a site's draws and its loss for its skew of labels, so that all sites train towards the same model.
 
-A site with n_c samples of class c draws that class in proportion to ∛n_c; call these shares q. In training only, it
+A site with n_c samples of class c draws that class in proportion to n_c^0.6; call these shares q. In training only, it
 adds log(q_c / π_c) to the logits, where π are the shares of the classes in the whole network. By Bayes' rule, the best
 logits are then those for π at every site. So the model needs no correction afterwards, and honest updates lie closer
 together, which leaves an attacker less room.
 
 q has a floor. Without one, a site would never say that a sample is not of a class that it lacks.
+
+A full correction also slows learning, because a site then hardly separates its own classes from the others. So if π is
+counted from the sites' data, a site goes only half way from the shift of a site with the shares π to its own. The
+uncorrected halves roughly cancel in the aggregate. Stated shares, and the risk of one of two classes, are met exactly.
 
 Source: logit adjustment (arXiv 2007.07314), at each site as in FedLC (arXiv 2209.00189).
 """
@@ -15,6 +19,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional
@@ -29,7 +34,7 @@ type Shares = tuple[float, ...] | Callable[[], tuple[float, ...]] | None
 """Numbers in proportion to the network's samples: stated, one for each class; or a cheap function that returns those
 counted so far. None: equal shares."""
 
-_POWER = 1 / 3
+_POWER = 0.6
 """Of the counts in the draws. At 1, sites learn their rare classes slowly; at 0, they memorise a few samples."""
 
 _FLOOR_PER_CLASS = 0.025
@@ -40,6 +45,8 @@ _UNREPORTED = 0.1
 
 _IGNORED = -100
 """The label that torch's losses skip. Any other negative one may be a class, as in ±1."""
+
+_READ_AT_ONCE = 32
 
 _LEAVE_OUT = "or leave balance out"
 
@@ -63,12 +70,36 @@ def classes_in(labels: Tensor) -> Tensor | None:
     return classes if numbered.all() and 0 <= classes.max() < CLASSES_MAX else None
 
 
+def listed_classes(samples: Samples) -> Tensor | None:
+    """As `classes_in`, without reading a sample: the labels must be in a tensor, or in the data set's `targets`."""
+    try:
+        if samples.tensors is not None:
+            return classes_in(samples.labels)
+        return classes_in(torch.as_tensor(getattr(samples.source, "targets", ()), device="cpu"))
+    except ConfigError, TypeError, ValueError, RuntimeError:
+        return None
+
+
+def checked_classes(samples: Samples) -> Tensor | None:
+    """Returns the `listed_classes` if one sample of each class has its listed label, which a transform may change."""
+    if (classes := listed_classes(samples)) is None or len(classes) != len(samples):
+        return None
+    firsts = torch.from_numpy(np.unique(classes.numpy(), return_index=True)[1])
+    for numbers in firsts.split(_READ_AT_ONCE):
+        labels = samples.take(numbers)[1]
+        if not isinstance(labels, Tensor) or (read := classes_in(labels)) is None or not read.equal(classes[numbers]):
+            return None
+    return classes
+
+
 def require_classes(labels: Tensor | Samples) -> Tensor:
-    """As `classes_in`.
+    """As `classes_in`. It reads every sample of a data set that does not list its classes.
 
     Raises:
         ConfigError: if the labels are not classes.
     """
+    if isinstance(labels, Samples) and (classes := checked_classes(labels)) is not None:
+        return classes
     try:
         classes = classes_in(labels.labels if isinstance(labels, Samples) else labels)
     except ConfigError:
@@ -155,8 +186,11 @@ class Balance:
             functional.pad(one / (one.sum() or 1), (0, classes - len(one))) for one in (given, self.counts, self._drawn)
         )
         common = torch.where(common > 0, common, _UNREPORTED * own)
-        floor = min(self.floor, _FLOOR_PER_CLASS * classes) * common**_POWER / (common**_POWER).sum()
-        return torch.where(common > 0, torch.maximum(drawn, floor) / common, 1).log()
+        usual = common**_POWER / (common**_POWER).sum()
+        drawn = torch.maximum(drawn, min(self.floor, _FLOOR_PER_CLASS * classes) * usual)
+        if callable(self.shares) and classes > 2:
+            drawn = (drawn * usual).sqrt()
+        return torch.where(common > 0, drawn / common, 1).log()
 
     def adjust(self, logits: Tensor) -> Tensor:
         """The logits for the loss, in training: (batch, classes); or (batch,) or (batch, 1) for two classes."""

@@ -19,6 +19,7 @@ from p2pnode.sitedata.schema_file import disclosure
 from p2pnode.sitedata.tables import schedule
 from p2pnode.system.start_directory import directory_kept
 from p2pnode.training.tasks import registry
+from p2pnode.training.tasks.default_balance import balances_by_default
 
 if TYPE_CHECKING:
     from p2pnode.loop.probing.description import Description
@@ -252,6 +253,8 @@ def _values(chosen: Choices, facts: Facts, spec: TaskSpec | None, plan: DataPlan
     facts = replace(facts, coded=spec is not None and not plan.is_of_tables)
     chosen = with_facts(chosen, _of_spec(facts, spec))
     facts = chosen.facts
+    if facts.source == "task" and balances_by_default(chosen, facts.f):
+        facts = replace(facts, balanced=True)
     if plan.is_of_tables:
         from p2pnode.sitedata.tables.model import layer_sizes  # it loads Arrow
 

@@ -70,6 +70,12 @@ def script_spec(
         found, start = describe(
             command, variables, 0 if trial is None else trial.timed, near, _announce_second_run, cwd
         )
+    if found.balanced and chosen.balance is False:
+        raise ConfigError(
+            "--no-balance: the script calls p2pnode.balance",
+            remedy="remove that call, or leave the option out",
+            code="option.cannot-be-dropped",
+        )
     if chosen.alpha is not None and not found.sharded:
         print_status(
             "[yellow]note[/]",

@@ -112,6 +112,8 @@ def propose(
             refitted = {"steps"}
         elif keeps and "steps" not in given | dropped:  # The script's wishes follow from the number of rounds.
             chosen |= {"steps": present.training.steps}
+    if command and "balance" not in given:  # The script decides, by whether it calls `p2pnode.balance`.
+        chosen |= {"balance": None}
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:
         if same_task:
             chosen, data = _present_task(applicant.home, present, config, chosen, data, Path(folder), dropped)

@@ -25,6 +25,7 @@ from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.committee import Committee as Members
 from p2pnode.testbed.batches import batch_note
 from p2pnode.testbed.simulation.schedules import RUSHING_SCHEDULE, SCHEDULES, TIMELY_SCHEDULE
+from p2pnode.training.tasks.default_balance import balances_by_default
 
 if TYPE_CHECKING:
     from p2pnode.testbed.simulation.sweep import Sweep
@@ -190,6 +191,8 @@ def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> Sweep:
     nominal = NOISE_PARAMETERS_IN_TURN if chosen.shared_noise else PARAMETERS_IN_TURN
     sizes = nominal if rounds and not train else (0,)
     f = committee.byzantine if committee.f is None else committee.f
+    if train and balances_by_default(chosen | {"recipe": recipe}, f):
+        settings["balance"] = True
     changes: tuple[str, ...] = () if runs.change is None else (runs.change,)
     if runs.change == ALL and f < committee.nodes <= MEMBERS_MAX:
         t = resolve_collusion(Members(committee.nodes, f), chosen.secure_aggregation, chosen.collusion)

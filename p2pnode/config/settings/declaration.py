@@ -60,7 +60,8 @@ class Facts:
         own_optimiser: whether the task brings an optimizer that replaces SGD.
         personal: the part of the model that the nodes do not exchange, or None if they exchange all of it.
         opponents: whether separate optimizers train parts of the model, as in a GAN.
-        balanced: whether a script corrects for skewed labels. It is None for a task, where the node can do that.
+        balanced: whether a script corrects for skewed labels, or the node does so by default for a task. It is None
+            if the node does that only when the user asks for it.
         splits: whether the task splits one data set among the nodes, instead of giving each node its own.
         wishes: the values that the task, the script or the tables propose for settings that the user left out.
         sites: the number of sites for which remedies are tried and `--privacy` chooses a schedule, or 0 for neither.

@@ -218,6 +218,11 @@ def _weights_help(rows: Sequence[int], f: int, *, masked: bool) -> bool:
     return distance(capped) <= distance([1] * len(rows)) / 2
 
 
+def may_balance(c: Choices, f: int) -> bool:
+    """Returns whether these settings let a task balance by default: it limits attackers, but reveals counts."""
+    return bool(c.recipe == "consensus" and f and not (c.secure_aggregation or c.privacy))
+
+
 def balance(c: Choices, tell: Tell) -> bool:
     if not c.facts.balanced and c.alpha is not None and c.alpha <= _SKEWED_ALPHA and c.privacy is None:
         option = "--balance" if c.facts.balanced is None else "p2pnode.balance(labels) in the script"
@@ -228,7 +233,8 @@ def balance(c: Choices, tell: Tell) -> bool:
 
 def class_shares(c: Choices, tell: Tell) -> shares.ClassShares | None:
     if c.balance and c.rounds:
-        text = "each site's number of samples of each class, unless you give --class-shares"
+        unless = "--no-balance" if c.facts.balanced and c.facts.source == "task" else "--class-shares"
+        text = f"each site's number of samples of each class, unless you give {unless}"
         tell(Finding("shared.class-counts", "note", text))
         return shares.AGREED
     if not (c.balance and c.facts.class_counts and c.privacy is None):

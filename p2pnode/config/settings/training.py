@@ -49,6 +49,13 @@ def _regression_has(c: Choices, samples: int) -> bool:
     return not (c.facts.new and c.task == "regression") or samples * (c.facts.members or 1) <= REGRESSION_SAMPLES
 
 
+def _keeps_balance(old: Choices, new: Choices) -> bool:
+    """What may have been the default is chosen anew for another task, and for settings that would not get it."""
+    if old.class_shares == shares.AGREED and defaults.may_balance(old, old.facts.f):
+        return "task" not in new.given and defaults.may_balance(new, old.facts.f)
+    return True
+
+
 def _keeps_shares(old: Choices, new: Choices) -> bool:
     """Agreed shares are a default, which follows the data and the recipe."""
     same_classes = old.class_shares == shares.EQUAL or not new.given & _OTHER_CLASSES
@@ -379,9 +386,11 @@ class TrainingFields(GenesisTable):
     balance: Annotated[
         bool,
         Setting(
-            "Each site corrects its draws and its loss for its skew of labels, so attacks cost less.",
+            "Each site corrects its draws and its loss for its skew of labels, so attacks cost less. Default: on for a "
+            "plain classification task in consensus with f ≥ 1, without masks and privacy.",
             Panel.DATA,
             example=True,
+            idle=False,
             needs=(
                 Need(
                     "privacy",
@@ -393,6 +402,8 @@ class TrainingFields(GenesisTable):
                 Need("classes", _has_classes, "the target is a number or a time, not a class"),
             ),
             default=defaults.balance,
+            on_by_default=True,
+            inherit=_keeps_balance,
             prefers_rounds=True,
             simulated=True,
             planned=True,

@@ -165,7 +165,7 @@ def _options(train: Training, *, fits_batch: bool) -> list[str]:
     del chosen["steps"]
     if fits_batch:  # A batch that the command states would not shrink.
         del chosen["local_batch"]
-    flags = ["--balance"] if chosen.pop("balance", False) else []
+    flags = ["--balance"] if chosen.pop("balance", False) else ["--no-balance"] * (train.alpha is not None)
     return flags + [word for name, value in chosen.items() for word in (f"--{name.replace('_', '-')}", str(value))]
 
 

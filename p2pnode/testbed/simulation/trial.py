@@ -12,6 +12,7 @@ import torch
 
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
+from p2pnode.config.settings.table import choose
 from p2pnode.errors import NonFinite
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.protocols.header import PeerId
@@ -24,6 +25,7 @@ from p2pnode.testbed.simulation.scenario import training_settings
 from p2pnode.testbed.simulation.server import Server, require_server_attacks
 from p2pnode.testbed.simulation.shortcut import fits_harness, in_harness
 from p2pnode.testbed.simulation.sweep import ProgressTracker, Sweep
+from p2pnode.training.tasks.default_balance import balances_by_default
 
 
 @dataclass(frozen=True)
@@ -92,9 +94,14 @@ class Trial:
         """
         chosen = {"alpha": self.alpha, "local_batch": self.local_batch, "momentum": self.momentum, "lr": self.lr}
         chosen |= {"lr_decay_every": self.lr_decay_every, "clip": self.clip, "clip_samples": self.clip_samples}
-        chosen |= {"privacy": self.privacy, "delta": self.delta, "balance": self.balance}
+        chosen |= {"privacy": self.privacy, "delta": self.delta, "balance": self._balances()}
         chosen |= {"lr_cooldown": self.lr_cooldown, "noise_multiplier": self.noise_multiplier}
         return training_settings(self.task, self.recipe, self.steps, **chosen).for_new_network(self.recipe, self.f)
+
+    def _balances(self) -> bool:
+        chosen = choose(recipe=self.recipe, task=self.task, data_dir=self.data_dir, alpha=self.alpha)
+        chosen |= {**self.options, "balance": self.balance, "privacy": self.privacy}
+        return bool(self.balance) or balances_by_default(chosen, self.f)
 
     def sweep(self) -> Sweep:
         """The trial as a sweep of one scenario.

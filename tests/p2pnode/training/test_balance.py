@@ -9,7 +9,8 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
 from p2pnode.config.genesis import Training
-from p2pnode.training.balance import Balance, classes_in
+from p2pnode.training.balance import Balance, classes_in, require_classes
+from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
 from tests.raising import raises
@@ -80,10 +81,42 @@ def test_loss_is_unchanged_in_evaluation_and_without_the_option():
     assert risk(advance(plain, range(30)).module) == pytest.approx(0.1, rel=0.02)
 
 
-def test_classes_are_drawn_by_the_cube_roots_of_their_counts_and_unlabelled_samples_never():
+def test_classes_are_drawn_by_a_root_of_their_counts_and_unlabelled_samples_never():
     weights = Balance(torch.cat([LABELS, torch.tensor([-100])])).weights
-    assert float(weights[90:100].sum() / weights.sum()) == pytest.approx(1 / (1 + 9 ** (1 / 3)))
+    assert float(weights[90:100].sum() / weights.sum()) == pytest.approx(1 / (1 + 9**0.6))
     assert weights[-1] == 0
+
+
+def learned_shares(counts, shares):
+    """The probabilities that minimise a site's loss if the features tell nothing."""
+    balance = Balance(labels := torch.arange(len(counts)).repeat_interleave(torch.tensor(counts)), shares)
+    return (labels.bincount(balance.weights).log() - balance.shift(len(counts))).softmax(0).tolist()
+
+
+def test_site_goes_half_way_to_counted_shares_and_all_the_way_to_stated_ones_or_to_a_risk():
+    assert learned_shares([60, 30, 10], (1, 1, 1)) == pytest.approx([1 / 3] * 3)
+    assert learned_shares([90, 10], lambda: (98, 2)) == pytest.approx([0.98, 0.02])
+    assert learned_shares([60, 30, 10], lambda: (6, 3, 1)) == pytest.approx([0.6, 0.3, 0.1])
+    first, _, last = learned_shares([60, 30, 10], lambda: (1, 1, 1))
+    assert first / last == pytest.approx(6**0.3)
+
+
+class Listed(TensorDataset):
+    """Lists its labels as torchvision's data sets do, and may change them when it is read."""
+
+    def __init__(self, transform):
+        super().__init__(ONES, LABELS)
+        self.targets, self.transform, self.reads = LABELS.tolist(), transform, 0
+
+    def __getitem__(self, index):
+        self.reads += 1
+        return ONES[index], self.transform(self.targets[index])
+
+
+def test_listed_labels_spare_the_reading_of_all_samples_unless_a_transform_changes_them():
+    assert require_classes(Samples(listed := Listed(int))).equal(LABELS)
+    assert listed.reads < 10
+    assert require_classes(Samples(Listed(lambda label: 2 * label))).equal(2 * LABELS)
 
 
 def test_site_that_lacks_a_class_lowers_it_only_a_little():

@@ -17,6 +17,8 @@ task = p2pnode.task(own, (x, x[:, :1]), torch.nn.MSELoss())
 def layers(): return torch.nn.Sequential(torch.nn.BatchNorm1d(4), own())
 normed = p2pnode.task(layers, (x, x[:, :1]), torch.nn.MSELoss())
 apart = p2pnode.task(layers, (x, x[:, :1]), torch.nn.MSELoss(), personal="0")
+def scores(): return torch.nn.Linear(4, 3)
+classes = p2pnode.task(scores, (x, x[:, :3].argmax(1)), torch.nn.CrossEntropyLoss(), shared=False)
 """
 
 
@@ -257,3 +259,13 @@ def test_next_experiment_keeps_a_choice_of_gradient_weighting_and_else_takes_the
 def test_new_decay_replaces_only_the_default_cooldown(init, propose, before, then, cooldown):
     init("net", *before, recipe="trimmed")
     assert propose("net/a", *then).training.lr_cooldown == cooldown
+
+
+def test_default_balance_gives_way_to_what_it_cannot_serve_and_a_refusal_of_it_stays(init, propose):
+    assert init("on", "--task=own.py:classes", names="abcde", f=1).training.class_shares == "agreed"
+    assert propose("on/a", "--steps=7").training.balance
+    for option in ("--no-balance", "--privacy=8", "--secure-aggregation", "--recipe=trimmed", "--task=own.py:task"):
+        training = propose("on/a", option).training
+        assert (training.balance, training.class_shares) == (False, None), option
+    assert not init("off", "--task=own.py:classes", "--no-balance", names="abcd", f=1).training.balance
+    assert not propose("off/a", "--task=own.py:classes").training.balance
