@@ -187,7 +187,7 @@ def quality_under_attack(
             searched = [(one, [] if listed else one.finds()) for one in seeds]
             found = [attack for _, finds in searched for attack in finds]
             for one, finds in searched:
-                yield from one.rows(listed or [*finds, *found], keeps_worst=not listed)
+                yield from one.rows(listed or [*finds, *found], keeps_worst=not listed)  # Its own finds win ties.
 
     report(rows(), as_json, "Scores under the worst attack")
 

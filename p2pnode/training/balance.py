@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from p2pnode.config.class_shares import CLASSES_MAX, FLOOR
 from p2pnode.errors import ConfigError
@@ -43,12 +44,12 @@ _FLOOR_PER_CLASS = 0.025
 _UNREPORTED = 0.1
 """The share of a class that only this site knows of, relative to its share here."""
 
-_IGNORED = -100
+IGNORED = -100
 """The label that torch's losses skip. Any other negative one may be a class, as in ±1."""
 
 _READ_AT_ONCE = 32
 
-_LEAVE_OUT = "or leave balance out"
+_LEAVE_OUT = "or create the network with --no-balance"
 
 _inside = ContextVar("inside", default=False)
 
@@ -66,7 +67,7 @@ def classes_in(labels: Tensor) -> Tensor | None:
     if labels.dim() not in (1, 2) or not labels.numel():
         return None
     classes = labels.flatten().long()
-    numbered = (classes == labels.flatten()) & ((classes >= 0) | (classes == _IGNORED))
+    numbered = (classes == labels.flatten()) & ((classes >= 0) | (classes == IGNORED))
     return classes if numbered.all() and 0 <= classes.max() < CLASSES_MAX else None
 
 
@@ -75,14 +76,25 @@ def listed_classes(samples: Samples) -> Tensor | None:
     try:
         if samples.tensors is not None:
             return classes_in(samples.labels)
-        return classes_in(torch.as_tensor(getattr(samples.source, "targets", ()), device="cpu"))
-    except ConfigError, TypeError, ValueError, RuntimeError:
+        return classes_in(targets) if len(targets := _targets(samples.source)) == len(samples) else None
+    except ConfigError, TypeError, ValueError, IndexError, RuntimeError:
         return None
+
+
+def _targets(data: object) -> Tensor:
+    match data:
+        case Subset():
+            return _targets(data.dataset)[torch.as_tensor(data.indices, device="cpu")]
+        case ConcatDataset():
+            return torch.cat([*map(_targets, data.datasets)])
+        case TensorDataset():
+            return data.tensors[-1].cpu()
+    return torch.as_tensor(getattr(data, "targets", ()), device="cpu")
 
 
 def checked_classes(samples: Samples) -> Tensor | None:
     """Returns the `listed_classes` if one sample of each class has its listed label, which a transform may change."""
-    if (classes := listed_classes(samples)) is None or len(classes) != len(samples):
+    if (classes := listed_classes(samples)) is None:
         return None
     firsts = torch.from_numpy(np.unique(classes.numpy(), return_index=True)[1])
     for numbers in firsts.split(_READ_AT_ONCE):

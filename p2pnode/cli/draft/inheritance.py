@@ -140,7 +140,9 @@ def without_wishes(present: Genesis, chosen: Choices) -> Choices:
 
 
 def note_shares(present: Genesis, draft: Genesis, given: Collection[str], *, script: bool) -> None:
-    """Say that stated shares of the classes stay, where only the user can know whether the labels are the same."""
+    """Say if balancing ends unasked, or if stated shares stay although only the user knows whether the labels do."""
+    if present.training.balance and not draft.training.balance and "balance" not in given:
+        print_status("[yellow]note[/]", "the next experiment does not balance its classes, unless you give --balance")
     shares = draft.training.class_shares
     kept = isinstance(shares, tuple) and shares == present.training.class_shares and "class_shares" not in given
     if kept and (script or "table" in given or "data_dir" in given):

@@ -191,7 +191,7 @@ def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> Sweep:
     nominal = NOISE_PARAMETERS_IN_TURN if chosen.shared_noise else PARAMETERS_IN_TURN
     sizes = nominal if rounds and not train else (0,)
     f = committee.byzantine if committee.f is None else committee.f
-    if train and balances_by_default(chosen | {"recipe": recipe}, f):
+    if train and balances_by_default(chosen | {"recipe": recipe}, f, simulated=True):
         settings["balance"] = True
     changes: tuple[str, ...] = () if runs.change is None else (runs.change,)
     if runs.change == ALL and f < committee.nodes <= MEMBERS_MAX:

@@ -227,13 +227,14 @@ def balance(c: Choices, tell: Tell) -> bool:
     if not c.facts.balanced and c.alpha is not None and c.alpha <= _SKEWED_ALPHA and c.privacy is None:
         option = "--balance" if c.facts.balanced is None else "p2pnode.balance(labels) in the script"
         text = f"the nodes' labels are skewed. With {option}, most attacks cost less"
+        text += ". But no mask hides a site's counts of the classes, so add --class-shares" * bool(c.secure_aggregation)
         tell(Finding("default.unbalanced", "note", text))
     return bool(c.facts.balanced)
 
 
 def class_shares(c: Choices, tell: Tell) -> shares.ClassShares | None:
     if c.balance and c.rounds:
-        unless = "--no-balance" if c.facts.balanced and c.facts.source == "task" else "--class-shares"
+        unless = "--class-shares" if c.facts.source == "script" else "--no-balance, or --balance with --class-shares"
         text = f"each site's number of samples of each class, unless you give {unless}"
         tell(Finding("shared.class-counts", "note", text))
         return shares.AGREED

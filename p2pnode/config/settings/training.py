@@ -50,7 +50,7 @@ def _regression_has(c: Choices, samples: int) -> bool:
 
 
 def _keeps_balance(old: Choices, new: Choices) -> bool:
-    """What may have been the default is chosen anew for another task, and for settings that would not get it."""
+    """Balancing that may have been the default is decided anew for another task, and ends where that would."""
     if old.class_shares == shares.AGREED and defaults.may_balance(old, old.facts.f):
         return "task" not in new.given and defaults.may_balance(new, old.facts.f)
     return True
@@ -424,7 +424,7 @@ class TrainingFields(GenesisTable):
                 Need(
                     "balance",
                     lambda c: c.balance or (c.facts.source == "script" and c.facts.balanced is not False),
-                    "only a balanced run uses them",
+                    "only a run with --balance takes them",
                     ("add --balance",),
                 ),
                 Need(

@@ -101,7 +101,7 @@ class Trial:
     def _balances(self) -> bool:
         chosen = choose(recipe=self.recipe, task=self.task, data_dir=self.data_dir, alpha=self.alpha)
         chosen |= {**self.options, "balance": self.balance, "privacy": self.privacy}
-        return bool(self.balance) or balances_by_default(chosen, self.f)
+        return bool(self.balance) or balances_by_default(chosen, self.f, simulated=True)
 
     def sweep(self) -> Sweep:
         """The trial as a sweep of one scenario.

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional
-from torch.utils.data import DataLoader, Dataset, TensorDataset, WeightedRandomSampler
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorDataset, WeightedRandomSampler
 
 import p2pnode
 from p2pnode.cli.draft.drafting import draft_network
@@ -35,6 +35,12 @@ class Rows(Dataset):
         return X[index], int(self.labels[index])
 
 
+class Logging(nn.Linear):
+    def forward(self, features):
+        self.logged = functional.binary_cross_entropy_with_logits(features[:, 0], features[:, 1].sigmoid())
+        return super().forward(features)
+
+
 def zeros():
     return nn.Sequential(nn.Linear(4, 3), nn.Threshold(1e9, 0))
 
@@ -50,14 +56,25 @@ def focal(logits, labels):
 
 PLAIN = {
     "model": [lambda: nn.Linear(4, 3), lambda: nn.Linear(4, 7), zeros],
-    "data": [(X, Y), TensorDataset(X, Y), Rows(Y), DataLoader(TensorDataset(X, Y), 8, shuffle=True), (X, Y % 2)],
+    "data": [
+        (X, Y),
+        (X, Y % 2),
+        Rows(Y),
+        DataLoader(TensorDataset(X, Y), 8, shuffle=True),
+        Subset(ConcatDataset([TensorDataset(X, Y)] * 2), range(5, 69)),
+    ],
     "loss": [functional.cross_entropy, nn.CrossEntropyLoss(), lambda z, y: functional.nll_loss(z.log_softmax(1), y)],
     "optimizer": [None],
     "personal": [None],
     "shared": [False],
 }
 OTHER = {
-    "model": [lambda: nn.Linear(4, 2), lambda: nn.Sequential(nn.Linear(4, 6), nn.Unflatten(1, (3, 2)))],
+    "model": [
+        lambda: nn.Linear(4, 2),
+        lambda: nn.Sequential(nn.Linear(4, 6), nn.Unflatten(1, (3, 2))),
+        lambda: nn.Sequential(nn.Linear(4, 3), nn.Softmax(1)),
+        lambda: Logging(4, 3),
+    ],
     "data": [
         (X, X[:, :3].softmax(1)),
         (X, X[:, 0]),
@@ -69,6 +86,8 @@ OTHER = {
     "loss": [
         nn.CrossEntropyLoss(torch.tensor([1.0, 2, 3])),
         nn.CrossEntropyLoss(label_smoothing=0.1),
+        nn.CrossEntropyLoss(ignore_index=-1),
+        nn.CrossEntropyLoss(ignore_index=2),
         nn.MultiMarginLoss(),
         focal,
         lambda z, y: functional.cross_entropy(z / 2, y),
@@ -82,12 +101,15 @@ OTHER = {
 @pytest.mark.parametrize("seed", range(3))
 def test_default_balances_exactly_the_plain_classifications_and_they_train(seed, monkeypatch):
     draw, chosen = random.Random(seed), choose(recipe="consensus", task="own.py:task")
-    for changed in [{}] * 5 + [{part: one} for part, others in OTHER.items() for one in others]:
+    for changed, is_plain in (
+        ({part: one}, kind is PLAIN) for kind in (PLAIN, OTHER) for part, each in kind.items() for one in each
+    ):
         task = p2pnode.task(**{part: draw.choice(plain) for part, plain in PLAIN.items()} | changed, name="own")
         monkeypatch.setattr(user_task, "own", lambda _, task=task: task)
         monkeypatch.setattr(user_task, "built_own", lambda *_, task=task: task.build(None))
-        assert balances_by_default(chosen, 1) == (not changed), changed
-        if not changed:
+        assert balances_by_default(chosen, 1) == is_plain, changed
+        assert not balances_by_default(chosen, 1, simulated=True), "simulated sites all load the same data"
+        if is_plain:
             settings = Training(steps=1, local_batch=8, momentum=0.0, lr=0.1, balance=True)
             Trainer(task.build(None), torch.arange(64), 0, 0, settings, device="cpu").step(0)
 
