@@ -157,7 +157,7 @@ def test_balanced_sites_in_a_batch_have_the_loss_of_a_node():
 def test_balanced_site_draws_its_rare_classes_more_often():
     work = replace(long_adam(Path(), 2), parts=[torch.arange(900)])
     work = training.balanced(replace(work, train=(work.train[0], (torch.arange(900) < 100).long())), 1)
-    assert (training.batches(work, 0, 2) < 100).float().mean() == pytest.approx(1 / 3, abs=0.01)
+    assert (training.batches(work, 0, 2) < 100).float().mean() == pytest.approx(1 / (1 + 8**0.6), abs=0.01)
 
 
 def test_workload_without_classes_is_not_balanced(rows):

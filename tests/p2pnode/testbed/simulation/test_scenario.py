@@ -57,7 +57,7 @@ def test_command_repeats_changed_options(tmp_path):
         "--broadcast plain",
         "--sub-rounds 2",
         "--task digits",
-        "--train --alpha 0.5 --local-batch 32",
+        "--train --no-balance --alpha 0.5 --local-batch 32",
     ):
         assert part in words
     assert f"--data-dir '{tmp_path}/a b'" in words
