@@ -30,7 +30,7 @@ _SHORT_RUNS = MEASURED / "under-attack.jsonl"
 
 SEARCHED = MEASURED / "ordinary-sites.jsonl"
 
-_FORMER_RULE = "judged-huber-mean of 1.2.0"
+_FORMER_RULE, _FORMER_TRIMMED = "judged-huber-mean of 1.2.0", "judged-trimmed-mean of 1.2.0"
 
 _ACCURACIES, _LOSSES = ("mlp", "text", "lora", "sgd", "cnn"), ("table", "vae", "gpt")
 
@@ -193,7 +193,7 @@ TABLES: dict[str, Callable[[], str]] = {
         {
             "one site alone": _Column("alone"),
             "`consensus` with secure aggregation": _Column("default", MASKED),
-            "`trimmed`": _Column("default", "trimmed"),
+            "`trimmed`, with its judge of 1.2.0": _Column("default", "trimmed", rule=_FORMER_TRIMMED),
             "with `rotated-trimmed-mean`, as under slices": _Column("default", "trimmed", rule=ROTATED),
             "undefended": _Column("undefended", MASKED),
         },

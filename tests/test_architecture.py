@@ -20,7 +20,6 @@ ALLOWED = {
     "cryptography": ("p2pnode/config/identity/keys.py", "p2pnode/masking/seeds.py", "benchmarks/overhead/flower.py"),
     "llvmlite": (
         "p2pnode/aggregation/",
-        "p2pnode/defence/stages/running_means.py",
         "p2pnode/masking/kernels.py",
         "p2pnode/updates/",
     ),

@@ -9,7 +9,10 @@ from tests.test_docs import PAGES
 FOLLOWED = {ROOT / page for page in ("README.md", *test_tutorials.PAGES, test_second_year.PAGE)}
 """A test types all commands of these pages."""
 
-NO_OUTPUT = ("docs/reference/python.md", *(f"docs/specification/{name}.md" for name in ("proofs", "wire", "updates")))
+NO_OUTPUT = (
+    "docs/reference/python.md",
+    *(f"docs/specification/{name}.md" for name in ("proofs", "wire", "updates", "rotation")),
+)
 """Their blocks are signatures, source, bytes and formulas, which have tests of their own."""
 
 NOT_COMPARED = {

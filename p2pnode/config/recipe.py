@@ -446,10 +446,10 @@ def proven(recipe: Recipe, committee: Committee) -> tuple[Bound, ...]:
     )
 
 
-def leaves_out(committee: Committee, rule: str) -> bool:
-    """Whether the nodes leave out a member that keeps moving the model.
+def has_judges(committee: Committee, rule: str) -> bool:
+    """Whether each node weighs the gathered models by its own judge.
 
-    Two nodes that leave out different members no longer share the n−f vectors of their witnesses. So this needs as
+    Two nodes that weigh them differently no longer share the n−f vectors of their witnesses. So this needs as
     many members as an agreement without witnesses.
     """
     return rule == rules.JUDGED_ROTATED and committee.f > 0 and TRIMMED_MEAN_OVER_SIGNED_ECHO.covers(committee)
@@ -465,7 +465,7 @@ def contraction(
     kind = BROADCASTS[broadcast]
     left = None
     if rule in rules.TRIMMED_MEANS:
-        has_witnesses = kind.total and not leaves_out(committee, rule)
+        has_witnesses = kind.total and not has_judges(committee, rule)
         left = committee.trimmed_mean_contraction(
             consistent=kind.consistent, total=has_witnesses, absent=stragglers_allowed
         )

@@ -97,7 +97,7 @@ def checked_classes(samples: Samples) -> Tensor | None:
     if (classes := listed_classes(samples)) is None:
         return None
     firsts = torch.from_numpy(np.unique(classes.numpy(), return_index=True)[1])
-    for numbers in firsts.split(_READ_AT_ONCE):
+    for numbers in torch.split(firsts, _READ_AT_ONCE):
         labels = samples.take(numbers)[1]
         if not isinstance(labels, Tensor) or (read := classes_in(labels)) is None or not read.equal(classes[numbers]):
             return None

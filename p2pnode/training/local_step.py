@@ -20,10 +20,12 @@ from torch import Tensor
 from p2pnode.aggregation import aggregate_with_info, find
 from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.fitting import measures_lengths, usable_rows
+from p2pnode.aggregation.guide import Guide
 from p2pnode.aggregation.registry import ROTATED
+from p2pnode.aggregation.rules.rotated import trimmed_mean
 from p2pnode.arrays.rounding import rounding_harm
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
-from p2pnode.config.recipe import Recipe, leaves_out
+from p2pnode.config.recipe import Recipe, has_judges
 from p2pnode.defence import trimmed
 from p2pnode.defence.stages.constraints import ConstraintFinder, projected
 from p2pnode.defence.stages.unanimous import Unanimous
@@ -36,7 +38,7 @@ from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 
 if TYPE_CHECKING:
-    from p2pnode.defence.stages.leaving_out import ModelJudge
+    from p2pnode.defence.stages.model_judge import ModelJudge
 
 type Warn = Callable[[str, int, str], None]
 """The type of a function that reports discarded values. It takes their name, the step and the reason."""
@@ -58,7 +60,7 @@ class LocalStep:
         steps: The number of steps of the whole run.
 
     Attributes:
-        judges: The first one decides whose models count, and each hears of all models. See `add_judge`.
+        judge: It weighs the gathered models. It is None until `add_judge`, and under a rule without judges.
     """
 
     def __init__(
@@ -77,7 +79,8 @@ class LocalStep:
         self._resynchronised_step = -1
         self._checks_rounding = recipe.wire_dtype != "float32"
         self._exchange_basis = cache(partial(exchange_basis, self.basis, recipe)) if recipe.rotates else None
-        self.judges: list[ModelJudge] = []
+        self.judge: ModelJudge | None = None
+        self._quorum = 0
         adds_noise = f > 0 and find(recipe.exchanges[-1].rule).rotates and recipe.exchanges[-1].what == "model"
         self._defence: trimmed.State | None = None
         if adds_noise:
@@ -89,14 +92,14 @@ class LocalStep:
         """Returns the basis of the whole model, in which a rule that rotates aggregates."""
         return model_basis(self.trainer.module, self.trainer.exchanged, self._recipe)
 
-    def add_judge(self, names: Sequence[str], secret: bytes, *, whole: bool = False) -> ModelJudge | None:
-        """Begins to keep the account of work, if the rule has one. `ModelJudge` describes the arguments."""
-        if not leaves_out(Committee(len(names), self._f), self._recipe.exchanges[0].rule):
-            return None
-        from p2pnode.defence.stages.leaving_out import ModelJudge  # Other networks never load it.
+    def add_judge(self, names: Sequence[str], me: PeerId, secret: bytes) -> None:
+        """Begins to judge the members with these names, if the rule does that. The secret chooses the `Fold`."""
+        if has_judges(committee := Committee(len(names), self._f), self._recipe.exchanges[0].rule):
+            from p2pnode.defence.stages.model_judge import ModelJudge  # Other networks never load it.
 
-        self.judges.append(ModelJudge(self.basis, names, self._f, self._recipe.local_steps, secret, whole=whole))
-        return self.judges[-1]
+            shapes = [one.shape for one in self.trainer.exchanged]
+            self.judge = ModelJudge(shapes, names, me, self._f, self._recipe.local_steps, secret)
+            self._quorum = committee.gather_quorum
 
     def basis_at(self, step: int, exchange: int) -> Basis | None:
         """Returns the basis in which an exchange of this step aggregates, or None if its rule does not rotate."""
@@ -118,9 +121,9 @@ class LocalStep:
         With several slices, the outcome replaces only the step's slice. The rest keeps the node's own update.
         """
         if self._defence is not None:
-            agreed, outcome = outcome, trimmed.next_model(self._defence, step, outcome)
-            for judge in self.judges:
-                judge.end_step(step, agreed, outcome)
+            outcome = trimmed.next_model(self._defence, step, outcome)
+        if self.judge is not None:
+            self.judge.end_step()
         model, self._next_step = outcome, step + 1
         if self._recipe.slices > 1:
             # A Byzantine node may not have trained.
@@ -168,25 +171,18 @@ class LocalStep:
 
         `own` is the index of the node's own vector. Without the `members` that have sent the rows, nobody is judged.
         """
-        if own is None:
-            return self._mix(step, exchange, rows, own)
-        judges = self.judges if members else []
-        used = judges[0].used(members) if judges else [*range(len(rows))]
-        models = [rows[row] for row in used]
-        if self._defence is not None and self._recipe.judges_work and step not in self._defence.outward:
-            self._defence.limit(step, models, rows[own], _array(self.trainer.vector), self.basis.tensors, self._f)
-        # A node that exceeds its own limit leaves itself out, as its peers do. The rule needs no own vector.
-        vector, kept = self._mix(step, exchange, models, used.index(own) if own in used else 0)
-        for judge in judges:
-            judge.enter(step, members, rows, vector)
-        return vector, tuple(used[row] for row in kept)
-
-    def _mix(
-        self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None
-    ) -> tuple[Vector, tuple[int, ...]]:
         by_rule = partial(self._by_rule, step, exchange, own)
         if self._defence is None or self._recipe.exchanges[exchange].what != "model":
             return by_rule(rows)
+        if own is not None and self._recipe.judges_work:
+            last = _array(self.trainer.vector)
+            if step not in self._defence.outward:
+                self._defence.limit(step, rows, rows[own], last, self.basis.tensors, self._f)
+            if self.judge is not None and members:
+                weights = self.judge.weights(step, members, rows, last)
+                if (spare := len(rows) - self._quorum) > 0:
+                    guide = Guide(weights, spare)
+                    by_rule = partial(aggregate_guided, guide, self._f, self.basis_at(step, exchange), by_rule)
         return trimmed.sub_round(self._defence, step, self._exchanged(step), rows, by_rule)
 
     def _by_rule(
@@ -325,6 +321,26 @@ def aggregate_received(
         return np.array(from_wire(rows[own or 0])), (own or 0,)
     vector = result.vector if origin is None else result.vector + origin
     return _array(vector), tuple(used[row] for row in result.kept)
+
+
+def aggregate_guided(
+    guide: Guide,
+    f: int,
+    basis: Basis | None,
+    unguided: Callable[[Sequence[WireVector]], tuple[Vector, tuple[int, ...]]],
+    rows: Sequence[WireVector],
+) -> tuple[Vector, tuple[int, ...]]:
+    """Returns the guided trimmed mean of received vectors, and all their indices. If it overflows, `unguided` acts."""
+    order = np.argsort(-guide.weights, kind="stable")
+    ordered, guide = [rows[row] for row in order], guide._replace(weights=guide.weights[order])
+    try:
+        if has_pieces(ROTATED, rows):
+            vector = aggregate_in_pieces(ROTATED, ordered, f, basis, guide)
+        else:
+            vector = _array(trimmed_mean([torch.from_numpy(from_wire(row)) for row in ordered], f, basis, guide))
+    except NonFinite:
+        return unguided(rows)
+    return vector, tuple(range(len(rows)))
 
 
 def median_of_peers(rows: Sequence[WireVector], f: int, own: Vector, basis: Basis | None = None) -> Vector:

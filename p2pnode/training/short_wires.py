@@ -7,11 +7,14 @@ the same as for whole vectors.
 from collections.abc import Sequence
 
 import numpy as np
+import torch
 
 from p2pnode.aggregation import aggregate
 from p2pnode.aggregation.basis import Basis
+from p2pnode.aggregation.guide import Guide
 from p2pnode.aggregation.kernels.dispatch import ROWS_MAX
 from p2pnode.aggregation.registry import TRIMMED_MEANS
+from p2pnode.aggregation.rules.rotated import trimmed_values
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire, length_of
 from p2pnode.errors import NonFinite
 
@@ -25,7 +28,9 @@ def has_pieces(rule: str, rows: Sequence[WireVector]) -> bool:
     return pays and rule in (*TRIMMED_MEANS, "median", "mean") and len(rows) <= ROWS_MAX
 
 
-def aggregate_in_pieces(rule: str, rows: Sequence[WireVector], f: int, basis: Basis | None) -> Vector:
+def aggregate_in_pieces(
+    rule: str, rows: Sequence[WireVector], f: int, basis: Basis | None, guide: Guide | None = None
+) -> Vector:
     """Returns the aggregate of finite vectors. `basis` is None unless the rule rotates.
 
     Raises:
@@ -40,8 +45,9 @@ def aggregate_in_pieces(rule: str, rows: Sequence[WireVector], f: int, basis: Ba
         return result
     from p2pnode.aggregation.kernels import cpu_rotated  # The import is late because it loads a compiler.
 
-    if (blocks := cpu_rotated.trimmed_wire_blocks(list(rows), f, basis)) is None:
+    if (blocks := cpu_rotated.trimmed_wire_blocks(list(rows), f, basis, guide)) is None:
         raise NonFinite("the rows to be averaged differ by more than float32 can hold")
     if len(rest := basis.unrotated):
-        blocks[rest] = aggregate("trimmed-mean", [from_wire(row, rest) for row in rows], f=f)
+        values = torch.from_numpy(np.stack([from_wire(row, rest) for row in rows]))
+        blocks[rest] = trimmed_values(values, f, guide).numpy()
     return blocks

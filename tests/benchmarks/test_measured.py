@@ -50,24 +50,18 @@ def test_short_run(short_runs, recipe, rule, name, seed, tolerance):
     assert grid.train(name, Path(), seed).loss == pytest.approx(short_runs.get(grid.run(name, seed)).loss, tolerance)
 
 
-@pytest.mark.parametrize(
-    ("recipe", "f", "rounds", "attack", "seed", "loss_tolerance"),
-    [
-        ("trimmed", 1, 100, "low-rank", 1000, 0.03),
-        # Masks round at random. With the arithmetic of other processors, this loss is between 0.52 and 0.58.
-        (MASKED, 1, 600, "poisoned-fl", 5, 0.3),
-    ],
-)
-def test_long_workload(recipe, f, rounds, attack, seed, loss_tolerance):
-    grid, name = Grid("long_adam", recipe, f, rounds), f"default {attack}"
-    stored, repeated = Results(LONG_RUNS, read_only=True).get(grid.run(name, seed)), grid.train(name, Path(), seed)
+def test_long_workload():
+    """Masks round at random. With the arithmetic of other processors, this loss is between 0.52 and 0.58."""
+    grid, name = Grid("long_adam", MASKED, 1, 600), "default poisoned-fl"
+    stored, repeated = Results(LONG_RUNS, read_only=True).get(grid.run(name, 5)), grid.train(name, Path(), 5)
     assert repeated.score == pytest.approx(stored.score, rel=0.03)
-    assert repeated.loss == pytest.approx(stored.loss, rel=loss_tolerance)
+    assert repeated.loss == pytest.approx(stored.loss, rel=0.3)
 
 
 @pytest.mark.skipif(not FASHION.is_dir(), reason=f"the published MNIST files are not at {FASHION}")
-def test_ordinary_sites():
-    grid, name = Grid("long_ordinary", "consensus", 1, 300), "default huge"
+@pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
+def test_ordinary_sites(recipe):
+    grid, name = Grid("long_ordinary", recipe, 1, 300), "default huge"
     stored = Results(MEASURED / "ordinary-sites.jsonl", read_only=True).get(grid.run(name, 22))
     assert grid.train(name, FASHION.parent, 22).score == pytest.approx(stored.score, abs=0.01)
 

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from p2pnode.cli import app
 from p2pnode.cli.inspect import report
-from p2pnode.defence.stages.work import WorkAccounts
+from p2pnode.defence.stages.model_judge import ModelJudge
 from p2pnode.errors import RunFailed
 from tests.loops import Loop, homes_for, results, started
 from tests.member_updates import named
@@ -95,7 +95,7 @@ def test_other_units_behind_batch_norm_are_named_at_the_end(tmp_path, recipe):
 
 
 def test_nodes_of_trimmed_report_whom_they_have_left_out_also_after_a_restart(tmp_path, model, monkeypatch):
-    monkeypatch.setattr(WorkAccounts, "_accused", lambda self: np.array([0, 0, 0, 0, 2.0]))
+    monkeypatch.setattr(ModelJudge, "_by_drift", lambda self, own, drifts: np.linspace(4, 0.1, len(own)))
     homes = homes_for(model, tmp_path, 5, 1, rounds=6, name="trimmed", rule="judged-trimmed-mean", local_steps=10)
     before = [end["lowered"] for end in train(homes, model)]
     assert {one["member"] for lowered in before for one in lowered} == {"node4"}

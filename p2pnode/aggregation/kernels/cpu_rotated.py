@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pnode.aggregation.basis import BLOCK, PERIOD, SIGNS, Basis, Tile
+from p2pnode.aggregation.guide import Guide
 from p2pnode.aggregation.kernels import cpu, llvm, wire_rows
 from p2pnode.aggregation.kernels.llvm import Value, type_index, type_pointer
 from p2pnode.aggregation.kernels.sorting_network import comparators
@@ -39,33 +40,38 @@ _SIGNS = np.tile(SIGNS, 2)
 """This holds two periods of the signs, so that a register can be loaded from any position of the first."""
 
 
-def trimmed_blocks(vectors: Rows, f: int, basis: Basis) -> Tensor | None:
+def trimmed_blocks(vectors: Rows, f: int, basis: Basis, guide: Guide | None = None) -> Tensor | None:
     """Returns a vector with the rule's result in all blocks. Its unrotated values are not set.
 
     The vectors must pass `dispatch.fits_cpu`. Returns None if a block of theirs or of the result is not finite.
     """
     rows, out = each(vectors), cpu.empty(1, vectors[0])[0]
-    return out if _fill(out, cpu.addresses(rows), len(rows), f, basis, None) else None
+    return out if _fill(out, cpu.addresses(rows), len(rows), f, basis, guide, None) else None
 
 
-def trimmed_wire_blocks(rows: list[WireVector], f: int, basis: Basis) -> Vector | None:
+def trimmed_wire_blocks(rows: list[WireVector], f: int, basis: Basis, guide: Guide | None = None) -> Vector | None:
     """Does the same for finite vectors of a short wire, which it reads in place. The result is float32."""
     rows, out = [*map(np.ascontiguousarray, rows)], np.empty(basis.length, np.float32)
     assert {(row.dtype, length_of(row)) for row in rows} == {(rows[0].dtype, basis.length)}
-    return out if _fill(torch.from_numpy(out), wire_rows.addresses(rows), len(rows), f, basis, rows[0].dtype) else None
+    is_finite = _fill(torch.from_numpy(out), wire_rows.addresses(rows), len(rows), f, basis, guide, rows[0].dtype)
+    return out if is_finite else None
 
 
-def _fill(out: Tensor, inputs: Sequence[int], n: int, f: int, basis: Basis, wire: np.dtype[Any] | None) -> bool:
+def _fill(
+    out: Tensor, inputs: Sequence[int], n: int, f: int, basis: Basis, guide: Guide | None, wire: np.dtype[Any] | None
+) -> bool:
     """Runs the kernel on the n rows at these addresses, and returns whether all values were finite."""
     form, found = llvm.widest(cpu.FORMATS[out.dtype]), []
+    weights, spare = (np.zeros(n, np.float32), 0) if guide is None else (2 * guide.weights, guide.spare)
 
     def run(kernel: llvm.Kernel, tiles: Table, start: int, stop: int) -> None:
         scratch = out.new_empty(TILE * _slots(n), dtype=torch.float32)
-        call = kernel.bind(inputs, [*cpu.addresses([out, scratch]), tiles.ctypes.data, _SIGNS.ctypes.data])
+        tables = (one.ctypes.data for one in (tiles, _SIGNS, weights))
+        call = kernel.bind(inputs, [*cpu.addresses([out, scratch]), *tables])
         found.append(call(start // (BLOCK * TILE), stop // (BLOCK * TILE)))
 
     for lanes, tiles in _tables(basis, form.lanes).items():
-        work = partial(run, _kernel(llvm.Format(form.bits, lanes), n, f, wire), tiles)
+        work = partial(run, _kernel(llvm.Format(form.bits, lanes), n, f, wire, spare), tiles)
         share = max(SHARE_MIN, -(-len(tiles) // (cpu.SHARES_PER_THREAD * torch.get_num_threads())))
         cpu.spread(work, n, len(tiles) * BLOCK * TILE, share * BLOCK * TILE)
     return not any(found)
@@ -89,14 +95,15 @@ def _slots(n: int) -> int:
 
 
 @llvm.cached
-def _kernel(form: llvm.Format, n: int, f: int, wire: np.dtype[Any] | None = None) -> llvm.Kernel:
+def _kernel(form: llvm.Format, n: int, f: int, wire: np.dtype[Any] | None = None, spare: int = 0) -> llvm.Kernel:
     """Compiles a kernel for n rows, whose start and stop count tiles. Without a `wire`, they have the result's form.
 
-    In place of output rows, it takes the addresses of the result, the scratch memory, the tiles and the signs.
+    In place of output rows, it takes the addresses of the result, the scratch memory, the tiles, the signs and twice
+    the weights of a `Guide`. It reads these only if that has `spare` rows.
     """
     module = ir.Module()
     function = ir.Function(module, ir.FunctionType(llvm.type_answer, llvm.SIGNATURE), "kernel")
-    _Generator(function, form, n, f, wire).emit()
+    _Generator(function, form, n, f, wire, spare).emit()
     return llvm.Kernel(str(module))
 
 
@@ -107,16 +114,21 @@ class _Generator:
     the n rows twice: row n is rotated with them, and row n+1 stays as it is.
     """
 
-    def __init__(self, function: Value, form: llvm.Format, n: int, f: int, wire: np.dtype[Any] | None) -> None:
-        self._form, self._n, self._f, self._wire = form, n, f, wire
+    def __init__(
+        self, function: Value, form: llvm.Format, n: int, f: int, wire: np.dtype[Any] | None, spare: int
+    ) -> None:
+        self._form, self._n, self._f, self._wire, self._spare = form, n, f, wire, spare
         self._code = code = ir.IRBuilder(function.append_basic_block())
         self._lanes, self._floats = llvm.Lanes(code, form), ir.VectorType(ir.FloatType(), form.lanes)
         inputs, outputs, _, _, self._first_tile, self._stop_tile = function.args
         self._rows = [llvm.load_at(code, inputs, row, type_pointer) for row in range(n)]
         self._scales = [llvm.load_at(code, inputs, n + row, type_pointer) for row in range(n) if wire is not None]
-        self._out, self._scratch, self._tiles, self._signs = (
-            llvm.load_at(code, outputs, index, type_pointer) for index in range(4)
+        self._out, self._scratch, self._tiles, self._signs, weights = (
+            llvm.load_at(code, outputs, index, type_pointer) for index in range(5)
         )
+        self._weights = [
+            llvm.splat(code, llvm.load_at(code, weights, row, ir.FloatType()), form.lanes) for row in range(n) if spare
+        ]
 
     def emit(self) -> None:
         """Processes the tiles, and returns whether a value was not finite."""
@@ -160,15 +172,27 @@ class _Generator:
             return [self._code.fadd(held[0], self._code.fmul(total, self._all(0.0)))]
 
         def trim(piece: Value, _: list[Value]) -> list[Value]:
-            kept = self._ranks([self._get(position, row, piece) for row in range(self._n)])
-            kept = [self._code.fsub(one, self._get(position, self._n, piece)) for one in kept]
-            self._put(self._code.fmul(reduce(self._code.fadd, kept), self._all(2 / len(kept))), position, 0, piece)
+            *values, origin = (self._get(position, row, piece) for row in range(self._n + 1))
+            kept = [self._code.fsub(one, origin) for one in self._ranks(values)]
+            result = self._guided(values, origin, kept) if self._spare else self._twice_the_mean(kept)
+            self._put(result, position, 0, piece)
             return []
 
         checks = self._repeat(self._n + 1, rotate, checks)
         self._repeat(BLOCK, trim, [])
         self._hadamard(position, 0)
         return checks
+
+    def _guided(self, values: list[Value], origin: Value, kept: list[Value]) -> Value:
+        """Returns twice the weighted mean of the values less the origin, within the bounds that the kept ones set."""
+        code = self._code
+        mean = reduce(code.fadd, map(code.fmul, (code.fsub(one, origin) for one in values), self._weights))
+        low, high = self._twice_the_mean(kept[: -self._spare]), self._twice_the_mean(kept[self._spare :])
+        mean = code.select(code.fcmp_ordered("<", mean, low), low, mean)
+        return code.select(code.fcmp_ordered(">", mean, high), high, mean)
+
+    def _twice_the_mean(self, values: list[Value]) -> Value:
+        return self._code.fmul(reduce(self._code.fadd, values), self._all(2 / len(values)))
 
     def _write(self, tile: Tile, piece: Value, position: Value, checks: list[Value]) -> list[Value]:
         """Adds row 0 to the origin, and stores the sum in the result."""

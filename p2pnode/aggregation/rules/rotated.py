@@ -25,6 +25,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.aggregation.basis import BLOCK, PERIOD, SIGNS, Basis, Tile
+from p2pnode.aggregation.guide import Guide
 from p2pnode.aggregation.kernels.dispatch import fits_cpu
 from p2pnode.aggregation.rows import Array, Rows, library, stack_rows
 from p2pnode.aggregation.rules import coordinate
@@ -43,15 +44,16 @@ Each count of vectors needs its own kernel, and a node of a large network meets 
 CALL_NUMBERS = 1 << 14
 """Each call counts for this many further numbers, because the reference also has higher fixed costs."""
 
-_aggregated = Counter[tuple[int, int, torch.dtype]]()
-"""This counts the numbers that the process has aggregated, by the n, f and dtype of their kernel."""
+_aggregated = Counter[tuple[int, int, int, torch.dtype]]()
+"""This counts the numbers that the process has aggregated, by the n, f, spare vectors and dtype of their kernel."""
 
 
-def trimmed_mean(vectors: Rows, f: int, basis: Basis | None) -> Tensor:
+def trimmed_mean(vectors: Rows, f: int, basis: Basis | None, guide: Guide | None = None) -> Tensor:
     """Returns the vector whose coordinates in `basis` are the trimmed means of the n vectors' coordinates.
 
     If at most f vectors are Byzantine and n ≥ 2f+1, each of these coordinates lies within the range of the honest
     ones. A single value of the result need not. Without a basis, each vector counts as one tensor.
+    A `guide` needs f > 0, and float32 vectors on the CPU.
 
     Raises:
         ShapeMismatch: The basis is for vectors of another length.
@@ -70,23 +72,34 @@ def trimmed_mean(vectors: Rows, f: int, basis: Basis | None) -> Tensor:
     else:
         unrotated = torch.stack([row.index_select(0, places) for row in vectors])
     if not fits_cpu(vectors):
-        out = _trimmed_blocks(stack_rows(vectors), f, basis)
-    elif (blocks := _checked_blocks(vectors, f, basis)) is not None and _is_finite(unrotated):
+        out = _trimmed_blocks(stack_rows(vectors), f, basis, guide)
+    elif (blocks := _checked_blocks(vectors, f, basis, guide)) is not None and _is_finite(unrotated):
         out = blocks
     else:
         raise NonFinite(f"the rows to be averaged differ by more than {unrotated.dtype} can hold")
-    return out.index_copy_(0, places, coordinate.trimmed_mean(unrotated, f)) if len(places) else out
+    return out.index_copy_(0, places, trimmed_values(unrotated, f, guide)) if len(places) else out
 
 
-def _checked_blocks(vectors: Rows, f: int, basis: Basis) -> Tensor | None:
+def trimmed_values(values: Tensor, f: int, guide: Guide | None) -> Tensor:
+    """Applies the rule to the (n, k) finite values that are their own coordinates."""
+    if guide is None:
+        return coordinate.trimmed_mean(values, f)
+    wide = values.numpy().astype(np.float64)
+    kept = np.sort(wide, axis=0)[f:-f]
+    low, high = kept[: -guide.spare].mean(axis=0), kept[guide.spare :].mean(axis=0)
+    mean = wide[0] + guide.weights @ (wide - wide[0])  # The weights' sum has a rounding error.
+    return torch.from_numpy(mean.clip(low, high).astype(np.float32))
+
+
+def _checked_blocks(vectors: Rows, f: int, basis: Basis, guide: Guide | None) -> Tensor | None:
     """Does the work of `cpu_rotated.trimmed_blocks`, but compiles its kernel only once that pays."""
-    kernel = len(vectors), f, vectors[0].dtype
+    kernel = len(vectors), f, guide.spare if guide else 0, vectors[0].dtype
     _aggregated[kernel] += len(vectors) * basis.length + CALL_NUMBERS
     if basis.length >= COMPILED_AT_ONCE or _aggregated[kernel] >= COMPILED_AFTER:
         from p2pnode.aggregation.kernels import cpu_rotated  # The import is late because it loads a compiler.
 
-        return cpu_rotated.trimmed_blocks(vectors, f, basis)
-    out = _trimmed_blocks(stacked := stack_rows(vectors), f, basis)
+        return cpu_rotated.trimmed_blocks(vectors, f, basis, guide)
+    out = _trimmed_blocks(stacked := stack_rows(vectors), f, basis, guide)
     return out if _is_finite(stacked) and _is_finite(out) else None
 
 
@@ -94,7 +107,7 @@ def _is_finite(values: Tensor) -> bool:
     return bool(np.isfinite(values.float().numpy()).all())
 
 
-def _trimmed_blocks(vectors: Tensor, f: int, basis: Basis) -> Tensor:
+def _trimmed_blocks(vectors: Tensor, f: int, basis: Basis, guide: Guide | None = None) -> Tensor:
     """Returns a vector with the rule's result in all blocks. Its unrotated values are zero."""
     out = vectors.new_zeros(vectors.shape[1])
     blocks = (coordinate.BLOCK_PER_THREAD if out.is_cpu else coordinate.BLOCK_ON_ACCELERATOR) // BLOCK
@@ -102,14 +115,14 @@ def _trimmed_blocks(vectors: Tensor, f: int, basis: Basis) -> Tensor:
     periods = min(blocks, basis.length // BLOCK) // PERIOD + 1
     if out.is_cpu and out.dtype == torch.float32:
         with np.errstate(all="ignore"):  # The caller finds an overflow in the result.
-            _fill(out.numpy(), vectors.numpy(), np.tile(SIGNS, periods), f, _batches(basis, blocks))
+            _fill(out.numpy(), vectors.numpy(), np.tile(SIGNS, periods), f, guide, _batches(basis, blocks))
     else:
         signs = torch.from_numpy(SIGNS).to(out.device, torch.promote_types(out.dtype, torch.float32))
-        _fill(out, vectors, signs.repeat(1, periods), f, _batches(basis, blocks))
+        _fill(out, vectors, signs.repeat(1, periods), f, guide, _batches(basis, blocks))
     return out
 
 
-def _fill(out: Array, vectors: Array, signs: Array, f: int, batches: Iterator[list[Tile]]) -> None:
+def _fill(out: Array, vectors: Array, signs: Array, f: int, guide: Guide | None, batches: Iterator[list[Tile]]) -> None:
     """Writes the rule's result into these tiles of `out`. It computes in the dtype of the signs."""
     for tiles in batches:
         ends = [0, *accumulate(tile.stop - tile.first for tile in tiles)]
@@ -118,7 +131,7 @@ def _fill(out: Array, vectors: Array, signs: Array, f: int, batches: Iterator[li
         for tile, (start, stop) in zip(tiles, pairwise(ends), strict=True):
             values[:-1, :, start:stop] = tile.of(vectors)
         joined = library(out).concatenate([signs[:, : stop - start] for start, stop in pairwise(ends)], axis=1)
-        result = _trimmed(values, spare, joined, f)
+        result = _trimmed(values, spare, joined, f, guide)
         for tile, (start, stop) in zip(tiles, pairwise(ends), strict=True):
             tile.of(out)[:] = result[:, start:stop]
 
@@ -136,7 +149,7 @@ def _batches(basis: Basis, blocks: int) -> Iterator[list[Tile]]:
         yield batch
 
 
-def _trimmed(values: Array, spare: Array, signs: Array, f: int) -> Array:
+def _trimmed(values: Array, spare: Array, signs: Array, f: int, guide: Guide | None) -> Array:
     """Applies the rule to k blocks. `signs` and the result have the shape (BLOCK, k).
 
     `values` has the shape (n+1, BLOCK, k), and its last row is free for the origin. It is overwritten, as is `spare`.
@@ -147,8 +160,17 @@ def _trimmed(values: Array, spare: Array, signs: Array, f: int) -> Array:
     values *= signs / (2 * BLOCK)
     coordinates = _hadamard(values, spare)
     kept = [one - coordinates[-1] for one in coordinate.ranks(coordinates[:-1], f, len(values) - 1 - f)]
+    if guide is None:
+        result = _twice_the_mean(kept)
+    else:
+        terms = ((one - coordinates[-1]) * weight for one, weight in zip(coordinates, 2 * guide.weights, strict=False))
+        result = reduce(add, terms).clip(_twice_the_mean(kept[: -guide.spare]), _twice_the_mean(kept[guide.spare :]))
     origin += 0.0  # This turns −0 into +0, because processors differ in which of the two is their minimum.
-    return origin + _hadamard(reduce(add, kept) * (2 / len(kept)), spare[0]) * signs
+    return origin + _hadamard(result, spare[0]) * signs
+
+
+def _twice_the_mean(rows: list[Array]) -> Array:
+    return reduce(add, rows) * (2 / len(rows))
 
 
 def _hadamard(values: Array, spare: Array) -> Array:

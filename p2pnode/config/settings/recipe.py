@@ -157,7 +157,7 @@ class RecipeFields(GenesisTable):
                 Need(
                     "judge",
                     lambda c: not (c.broadcast == "reliable" and _judges_models(c) and _has_none_to_spare(c)),
-                    "with fewer than 4f+1 members, a node leaves out no member that keeps moving the model",
+                    "with fewer than 4f+1 members, a node cannot lower a member that keeps moving the model",
                     ("add members, or choose --recipe consensus",),
                     "note",
                 ),
@@ -424,7 +424,7 @@ class RecipeFields(GenesisTable):
                 Need(
                     "judge",
                     lambda c: c.patience or not _judges_models(c),
-                    "a node that does not wait has no model to spare, so it leaves out no member that keeps moving "
+                    "a node that does not wait has no model to spare, so it cannot lower a member that keeps moving "
                     "the model",
                     verdict="note",
                 ),

@@ -100,8 +100,9 @@ class Accounts:
     """
 
     def __init__(self, names: Sequence[str] = ()) -> None:
-        self._table = np.zeros((len(_ROWS), ROUND_MEMBERS_MAX))
-        self._owners, self.factors = np.zeros(ROUND_MEMBERS_MAX), np.ones(ROUND_MEMBERS_MAX)
+        columns = max(ROUND_MEMBERS_MAX, len(names))  # Only `trimmed` can have more members.
+        self._table = np.zeros((len(_ROWS), columns))
+        self._owners, self.factors = np.zeros(columns), np.ones(columns)
         self._owners[: len(names)] = [int.from_bytes(blake3(name.encode()).digest(_OWNER_BYTES)) for name in names]
 
     @property

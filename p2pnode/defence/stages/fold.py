@@ -16,8 +16,10 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from p2pnode.aggregation.gradient_sizes import rectangles
-from p2pnode.arrays.vectors import Vector
+from p2pnode.arrays.vectors import Vector, WireVector, from_wire
 from p2pnode.defence.updates import Updates
+from p2pnode.updates.codecs import CODECS
+from p2pnode.updates.decoding import Decoder
 from p2pnode.updates.kernels import SPAN, padded, spans
 from p2pnode.updates.payload import Reader
 
@@ -25,6 +27,9 @@ type Shapes = Sequence[Sequence[int]]
 
 ROWS, COLUMNS = 32, 128
 """The most that a folded matrix has. A side that is no longer stays as it is."""
+
+MAGNITUDE_MAX = 1e15
+"""A judge clamps folded numbers to this size, since the products of larger ones could overflow."""
 
 
 class Stack(NamedTuple):
@@ -89,6 +94,19 @@ class Fold:
             reader.fold(span, places, factors, sums)
         sums *= updates.shortening.astype(np.float32)[:, None]
         return sums
+
+    def of_models(self, models: Sequence[WireVector], origin: Vector) -> Vector:
+        """Returns the folded differences of these models from the origin, as rows. It converts a span at a time."""
+        decoder, sums = Decoder(CODECS["float32"], 1), np.zeros((len(models), self.width), np.float32)
+        buffer = np.zeros(padded(min(len(origin), SPAN)), np.float32)
+        for span in spans(len(origin)):
+            (places, signs), length = self._only_map or self._map(span.start, span.stop), span.stop - span.start
+            buffer[length:] = 0
+            for model, row in zip(models, sums, strict=True):
+                with np.errstate(over="ignore"):
+                    np.subtract(from_wire(model, span), origin[span], out=buffer[:length])
+                decoder.fold([buffer[: len(signs)].view(np.uint8)], length, places, signs, row[None])
+        return np.fmax(np.fmin(sums, MAGNITUDE_MAX), -MAGNITUDE_MAX)  # A sum that has overflowed may be NaN.
 
     def _map(self, start: int, stop: int) -> tuple[NDArray[np.int32], Vector]:
         """Returns the place and the sign of each of these weights, and zeros up to the end of their last block."""

@@ -11,7 +11,8 @@ in every round. So a judge takes four more measures of each member's clipped pul
 
 Each limit follows from the measure of a usual member. A factor shortens a pull to its limit. Only work and sway
 cost more, so a site that an attacker holds back keeps the force of a usual member. Each judge has its own secret
-`Fold`, and its own rounding. Only the `verdict` on the stated opinions is common to all nodes.
+`Fold`, and its own rounding. In `consensus`, only the `verdict` on the stated opinions is common to all nodes. In
+`trimmed`, each node acts on its own opinions; see `model_judge`.
 """
 
 from collections.abc import Sequence
@@ -26,7 +27,7 @@ from p2pnode.aggregation.reproducible import Array, clipping
 from p2pnode.arrays.vectors import Vector
 from p2pnode.defence.stages.accounts import FACTOR_MIN, opinions_of
 from p2pnode.defence.stages.axes import Axes
-from p2pnode.defence.stages.fold import ROWS, Fold
+from p2pnode.defence.stages.fold import MAGNITUDE_MAX, ROWS, Fold
 from p2pnode.defence.stages.judge_state import JudgeState
 from p2pnode.defence.stages.outer_step import JUMP
 from p2pnode.defence.updates import Pulls
@@ -46,9 +47,6 @@ LEAD = 0.1
 
 HEAD_START = 100
 """Whatever the others do, a member's pulls may add up to so many usual ones. So a site can teach its own classes."""
-
-_MAGNITUDE_MAX = 1e15
-"""The products of larger numbers could overflow."""
 
 _SMALLEST = float(np.finfo(np.float32).tiny)
 
@@ -94,16 +92,27 @@ class Judge(JudgeState):
 
     @np.errstate(under="ignore")
     def enter(self, pulls: Pulls) -> None:
-        """Enters a round, and changes the opinions of its members."""
-        members, f = [*pulls.updates.members], pulls.updates.f
-        folded = pulls.folded(self._fold.of).clip(-_MAGNITUDE_MAX, _MAGNITUDE_MAX)
+        """Enters a round of `consensus`, and changes the opinions of its members."""
+        members = [*pulls.updates.members]
+        folded = pulls.folded(self._fold.of).clip(-MAGNITUDE_MAX, MAGNITUDE_MAX)
         aggregate = pulls.weights.astype(np.float32) @ folded
         rows = (folded - aggregate) * pulls.kept.astype(np.float32)[:, None]
+        own_update = folded[members.index(self._me)] if self._me in members else None
+        self.measure(members, pulls.updates.f, aggregate, rows, own_update)
+
+    @np.errstate(under="ignore")
+    def measure(self, members: list[PeerId], f: int, aggregate: Vector, rows: Vector, update: Vector | None) -> None:
+        """Changes the opinions of these members by their clipped pulls. All vectors are folded.
+
+        Args:
+            rows: the pulls.
+            update: the node's own, if it has counted.
+        """
         # A jump on which the sites agree, such as loaded weights, must not drown the rest of the way and of the axes.
         usual_pull = _median(_lengths(rows))
         entered = np.float32(clipping(_lengths(aggregate[None]), JUMP * usual_pull)[0])
-        if self._me in members:
-            self._learn_axes(entered * folded[members.index(self._me)])
+        if update is not None:
+            self._learn_axes(entered * update)
 
         own, run = self._of_members[members], self._of_run
         own[:, _ROUNDS] += 1

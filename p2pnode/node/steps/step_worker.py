@@ -111,7 +111,8 @@ class ComputeWorker(Worker):
         average = genesis.training.average_samples
         self.stepper = trainer if isinstance(trainer, Trainer) else SteppedLearner(trainer, average)
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
-        self._judge = self._local.add_judge(self._names, self._secret)
+        self._local.add_judge(self._names, me, self._secret)
+        self._judge = self._local.judge
         self._circle = partial(recipe.circle_of, me, genesis.committee, genesis.network)
         self.proposals = proposals
         self._examiner, self._terms = examiner, Terms.of(genesis, member.config)
@@ -181,7 +182,7 @@ class ComputeWorker(Worker):
         return None
 
     def _lowered(self) -> dict[int, Lowered]:
-        return {} if self._judge is None else self._judge.lowered()
+        return {} if self._judge is None else self._judge.accounts.lowered()
 
     @property
     def exchanged_model(self) -> Vector:

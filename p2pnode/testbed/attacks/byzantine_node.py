@@ -99,7 +99,7 @@ from p2pnode.testbed.attacks.rounds.masks import Shown
 from p2pnode.testbed.attacks.rounds.newton import Lies, NewtonUpdates
 from p2pnode.testbed.attacks.rounds.sections import learning_replica
 from p2pnode.testbed.attacks.strategies import AttackStrategy, strategies_of
-from p2pnode.testbed.attacks.vector_attacks import AttackContext
+from p2pnode.testbed.attacks.vector_attacks import AttackContext, Shapes, shapes_of_models
 from p2pnode.training.learner import Learner
 from p2pnode.training.parameters.rotation import model_basis, slice_bases
 from p2pnode.training.tasks.task import Task
@@ -130,6 +130,7 @@ class FalseProposal:
 class ByzantineNode:
     """A `StepProtocol` that attacks, together with all `colluders`. Attacks may aim at the `bases` of the slices.
 
+    They may also aim at the tensors of these `shapes`, if the nodes exchange whole models.
     In a network with a `codec`, it sends its false vectors as differences too. Whole ones would come too late.
 
     Raises:
@@ -146,10 +147,11 @@ class ByzantineNode:
         seed: int,
         bases: Sequence[Basis] = (),
         codec: str | None = None,
+        shapes: Shapes = (),
     ) -> None:
         self._chain = Chain(codec, vectors.length, bases[0].segments) if codec and bases else None
         self._node = node
-        self._bases = bases
+        self._bases, self._shapes = bases, shapes
         self._vectors = vectors
         self._sign = sign
         self._party = replace(node.party, signer=UnrestrictedSigner(sign))
@@ -393,6 +395,7 @@ class ByzantineNode:
             are_models=exchange.what == "model",
             slice_index=slot.step % self._slices,
             basis=self._bases[slot.step % self._slices] if self._bases else None,
+            shapes=self._shapes,
             stepped=exchange.what == "model" and slot == Slot(slot.step),
         )
 
@@ -547,10 +550,12 @@ class _Tamper:
     names: Collection[str]
     ask: PassphrasePrompt
     bases: Sequence[Basis] = ()
+    shapes: Shapes = ()
 
     def study(self, learner: Learner, genesis: Genesis) -> None:
         recipe = genesis.resolved_recipe
         self.bases = slice_bases(model_basis(learner.module, learner.exchanged, recipe), recipe)
+        self.shapes = shapes_of_models(learner.exchanged, recipe)
         # A script has no task to `prepare`. Its learner outlasts a change of the network.
         if isinstance(learner, LoopLearner) and learner.steering is None and (aim := training_among(self.attacks)):
             learner.steering = ScriptSteering(learner.exchanged, aim)
@@ -558,7 +563,9 @@ class _Tamper:
     def __call__(self, node: StepProtocol, vectors: VectorStore, genesis: Genesis) -> ByzantineNode:
         require_rounds(self.attacks, genesis.resolved_recipe.name)
         colluders, codec = self._colluders(genesis), genesis.resolved_recipe.codec
-        return ByzantineNode(node, vectors, self._sign, self.attacks, colluders, genesis.seed, self.bases, codec)
+        return ByzantineNode(
+            node, vectors, self._sign, self.attacks, colluders, genesis.seed, self.bases, codec, self.shapes
+        )
 
     def corrupt(self, rounds: Rounds, work: RoundWork, genesis: Genesis) -> RoundAttacker:
         recipe, colluders = genesis.resolved_recipe, self._colluders(genesis)

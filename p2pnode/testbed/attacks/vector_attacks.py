@@ -5,7 +5,7 @@ dtype and device, and never a view.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from math import isfinite, sqrt
@@ -19,6 +19,7 @@ from torch import Generator, Tensor
 
 from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
+from p2pnode.config.recipe import Recipe
 from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.aiming.insider import Insider
 
@@ -33,6 +34,13 @@ FAN_REACH = 3
 
 DRIFT_REACH = 10
 """The length of each of a drift's two parts, in those of the longest honest move."""
+
+type Shapes = tuple[tuple[int, ...], ...]
+
+
+def shapes_of_models(exchanged: Sequence[Tensor], recipe: Recipe) -> Shapes:
+    """Returns the `AttackContext.shapes` of an asynchronous recipe that exchanges these parameters."""
+    return tuple(one.shape for one in exchanged) if recipe.exchanges_one_model and recipe.slices == 1 else ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +69,7 @@ class AttackContext:
         gradient_sizes: returns the honest members' median gradient size of each weight, (d,), or None if they state
             none. It may itself be None.
         stepped: whether `own` is the outcome of the node's local steps, and not a gradient or an aggregate.
-        shapes: those of the tensors of `model`, in their order; empty without a `model`.
+        shapes: those of the vectors' tensors, in their order; empty if the vectors are no whole models or updates.
         aggregator: returns the aggregate that a rule with a memory would compute in this round, if the colluders sent
             this vector, or a row each. It changes no state. It is None if the `rule` has no memory.
         insider: what the colluders know of the judges' verdicts, or None if the `rule` has no judges.
@@ -87,7 +95,7 @@ class AttackContext:
     model: Tensor | None = None
     gradient_sizes: Callable[[], Tensor | None] | None = None
     stepped: bool = True
-    shapes: tuple[tuple[int, ...], ...] = ()
+    shapes: Shapes = ()
     aggregator: Callable[[Tensor], Tensor] | None = None
     insider: Insider | None = None
 
@@ -111,7 +119,7 @@ class AttackContext:
 
     def _with_vectors(self, change: Callable[[Tensor], Tensor]) -> AttackContext:
         own, centre = (None if one is None else change(one) for one in (self.own, self.centre))
-        return replace(self, honest=change(self.honest), own=own, centre=centre)
+        return replace(self, honest=change(self.honest), own=own, centre=centre, shapes=())
 
 
 def through_numpy(change: Callable[[NDArray[Any]], NDArray[Any]], vectors: Tensor) -> Tensor:

@@ -14,6 +14,7 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.testbed.attacks.aiming.insider import insider_of_steps
 from p2pnode.testbed.attacks.byzantine_node import CHANCE
+from p2pnode.testbed.attacks.vector_attacks import shapes_of_models
 from p2pnode.testbed.harness.lockstep import Proposals, seeded_secret
 from p2pnode.testbed.harness.sites import Sites, initial_vector
 from p2pnode.training.local_step import LocalStep, aggregate_received
@@ -68,10 +69,10 @@ class Averaging:
             for one, learner in self._learners.items()
         }
         for one, node in self.nodes.items():
-            node.add_judge([*map(str, committee.members)], seeded_secret(seed, one))
+            node.add_judge([*map(str, committee.members)], one, seeded_secret(seed, one))
         colluders = [one for one in committee.members if one not in sites.honest]
         self._insider = insider_of_steps(self.nodes[self._first], committee.n, colluders)
-        self._basis = self.nodes[self._first].basis
+        self._basis, self._shapes = self.nodes[self._first].basis, shapes_of_models(sites.exchanged, recipe)
         length, segments = len(self.vector), self._basis.segments
         self._chains = {one: Chain(recipe.codec, length, segments) for one in sites.honest if recipe.codec}
 
@@ -88,7 +89,9 @@ class Averaging:
             node.train(step)  # The node looks for constraints where its own model shows any.
         if self._chains:
             models = {member: self._rounded(step, member, model) for member, model in models.items()}
-        return Proposals(models, own, self.vector, are_models=True, basis=self._basis, insider=self._insider)
+        return Proposals(
+            models, own, self.vector, are_models=True, basis=self._basis, shapes=self._shapes, insider=self._insider
+        )
 
     def aggregate(self, step: int, vectors: Mapping[PeerId, Tensor]) -> None:
         rows = {member: one.contiguous().numpy() for member, one in vectors.items()}

@@ -9,8 +9,6 @@ from dataclasses import dataclass
 from p2pnode.arrays.vectors import wire_bytes
 from p2pnode.config.recipe import Recipe
 from p2pnode.defence.stages.fold import COLUMNS, ROWS
-from p2pnode.defence.stages.leaving_out import SAMPLED
-from p2pnode.defence.stages.work import WINDOWS
 from p2pnode.node.rounds.learning import default_log_bytes
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.committee import Committee
@@ -71,9 +69,8 @@ def footprint(
         closing: the members of the round that certifies the model of an asynchronous recipe; 0 without that round.
         evaluations: how often the site scores the model on the way. The home keeps some of these models.
     """
-    model, cold = 4 * parameters, 0
+    model, cold, judged = 4 * parameters, 0, folded_bytes(parameters, nodes) * recipe.judges_work
     if recipe.consensus is None:
-        judged = 4 * WINDOWS * (nodes + 1) * min(parameters, SAMPLED) * recipe.judges_work
         vector = wire_bytes(recipe.vector_length(parameters), recipe.dtype)
         slots = recipe.slots(steps - 1)
         state, memory = model, 3 * model + (2 * (nodes - 1) + slots) * vector
@@ -81,7 +78,6 @@ def footprint(
         memory += 2 * model * recipe.judges_work  # The outward limit holds the last model, and its own result.
         kept = saving = between = min(steps, 1 + recipe.retained_steps) * slots * vector + closing * model
     else:
-        judged = folded_bytes(parameters, nodes) * recipe.judges_work
         scheme = scheme_of(recipe, Committee(nodes, 0), parameters)  # no size depends on f
         updates = nodes * (scheme or UpdateFormat(recipe.consensus.codec, parameters)).nbytes
         state = model * (2 if recipe.consensus.outer_momentum else 1) + model * keep_best
@@ -107,7 +103,7 @@ def footprint(
 
 
 def folded_bytes(parameters: int, nodes: int) -> int:
-    """Estimates the state of a judge of `consensus`, which grows with the number of the model's matrices.
+    """Estimates the state of a judge, which grows with the number of the model's matrices.
 
     Usual models have about √parameters / 200 of them: 24 in a transformer of 23 million, and 170 in one of 1.2 billion.
     """

@@ -24,6 +24,7 @@ from p2pnode.protocols.steps.effects import (
 )
 from p2pnode.testbed.attacks.backdoor import success_rate
 from p2pnode.testbed.attacks.registry import backdoor_among
+from p2pnode.testbed.attacks.vector_attacks import Shapes
 from p2pnode.testbed.simulation.invariants import InvariantChecker
 from p2pnode.testbed.simulation.learners import (
     ComputeConfig,
@@ -82,6 +83,7 @@ class NodeComputers:
         self._honest = frozenset(scenario.honest)
         self._aggregator = SharedMixer()
         self.arrivals = Arrivals()
+        self.shapes: Shapes = ()
         self.training: SharedTraining | None = None
         if scenario.train is not None:
             self.training = SharedTraining(
@@ -100,12 +102,20 @@ class NodeComputers:
         """The learner of a process. The attacks of a Byzantine node may poison its data."""
         scenario = self._scenario
         if self.training is None:
-            f = scenario.exchanging.f
-            learner: Learner = RandomLearner(self._seed, index, scenario.recipe, f, scenario.steps, self._aggregator)
+            recipe, committee = scenario.recipe, scenario.exchanging
+            learner: Learner = RandomLearner(
+                self._seed,
+                index,
+                recipe,
+                committee,
+                scenario.steps,
+                self._aggregator,
+                is_attacked=scenario.byzantine > 0,
+            )
         else:
             trainer = self.training.learner(index % scenario.nodes, scenario.attacks_of(member))
             learner = self._trainers[member] = trainer
-        self._checks.basis = learner.basis
+        self._checks.basis, self.shapes = learner.basis, learner.shapes
         return learner
 
     def models(self) -> dict[PeerId, Tensor]:

@@ -11,16 +11,19 @@ import torch
 
 from p2pnode.aggregation import find
 from p2pnode.aggregation.basis import ROTATED_MIN, Basis
+from p2pnode.aggregation.guide import Guide
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.genesis import Training
-from p2pnode.config.recipe import Recipe
+from p2pnode.config.recipe import Recipe, has_judges
+from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.label_flipping import attackers_task
+from p2pnode.testbed.attacks.vector_attacks import Shapes, shapes_of_models
 from p2pnode.testbed.batches import smaller_batches
 from p2pnode.testbed.harness.lockstep import seeded_secret
 from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
-from p2pnode.training.local_step import LocalStep, Mixer, aggregate_received, median_of_peers
+from p2pnode.training.local_step import LocalStep, Mixer, aggregate_guided, aggregate_received, median_of_peers
 from p2pnode.training.parameters.rotation import exchange_basis, slice_ends
 from p2pnode.training.tasks.user_task import load_task
 from p2pnode.training.trainer import Trainer
@@ -93,11 +96,29 @@ class RandomLearner:
     With r slices it draws a whole model, of 3r−1 elements, so that the last two slices overlap. Element i lies in
     [i, i+1], so that an aggregate of different elements is noticed. Under a rule that rotates, the model is longer, and
     all this holds for its coordinates in the rule's basis.
+
+    If the rule has judges and the network `is_attacked`, it weighs the vectors at random. So the invariants are checked
+    for whatever a judge may decide.
     """
 
-    def __init__(self, seed: int, process: int, recipe: Recipe, f: int, steps: int, aggregate: Mixer) -> None:
+    shapes: Shapes = ()
+
+    def __init__(
+        self,
+        seed: int,
+        process: int,
+        recipe: Recipe,
+        committee: Committee,
+        steps: int,
+        aggregate: Mixer,
+        *,
+        is_attacked: bool = False,
+    ) -> None:
         self._recipe = recipe
-        self._f = f
+        self._f = committee.f
+        is_judged = is_attacked and has_judges(committee, recipe.exchanges[0].rule)
+        self._unguided_max = committee.gather_quorum if is_judged else committee.n
+        self._verdicts = Random(f"{seed} judge {process}")
         self._gradient_steps = recipe.gradient_steps(steps)
         self._aggregate = aggregate
         self._random = Random(f"{seed} learner {process}")
@@ -130,7 +151,16 @@ class RandomLearner:
         self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None, members: Sequence[PeerId] = ()
     ) -> tuple[Vector, tuple[int, ...]]:
         rule, basis = self._recipe.exchanges[exchange].rule, exchange_basis(self.basis, self._recipe, step, exchange)
-        return self._aggregate(rule, rows, self._f, own, self._centre, lambda _: None, step, basis)
+
+        def by_rule(rows: Sequence[WireVector]) -> tuple[Vector, tuple[int, ...]]:
+            return self._aggregate(rule, rows, self._f, own, self._centre, lambda _: None, step, basis)
+
+        if own is None or (spare := len(rows) - self._unguided_max) <= 0:
+            return by_rule(rows)
+        weights = np.array([self._verdicts.random() ** 8 for _ in rows])  # One of them often has nearly all.
+        return aggregate_guided(
+            Guide((weights / weights.sum()).astype(np.float32), spare), self._f, basis, by_rule, rows
+        )
 
     def resynchronise(self, step: int, exchange: int, rows: Sequence[WireVector]) -> Vector:
         own = self._model[self._recipe.slice_at(step, len(self._model))]
@@ -200,7 +230,7 @@ class SharedTraining:
         steps = self._settings.steps
         trainer = self.trainer(node, attacks, twin)
         learner = SimulatedTrainer(self, trainer, self._recipe, self._f, steps, self._aggregate)
-        learner.add_judge([*map(str, range(len(self._parts)))], seeded_secret(self._seed, node))
+        learner.add_judge([*map(str, range(len(self._parts)))], PeerId(node), seeded_secret(self._seed, node))
         return learner
 
     def ask(self, trainer: Trainer, step: int, at: torch.Tensor | None = None) -> None:
@@ -236,6 +266,7 @@ class SimulatedTrainer(LocalStep):
         self._batched = recipe.local_steps == 1 and recipe.exchanges[0].what != "parameters"
         self._prefetched_step = -1
         self.length = recipe.slice_length(trainer.vector.numel())
+        self.shapes = shapes_of_models(trainer.exchanged, recipe)
 
     def ask(self, step: int) -> None:
         """Request the gradient that `train` will need for this step."""

@@ -314,7 +314,7 @@ class SimulatedNetwork:
         return Process(member, disk, learner, self._core(member, disk, learner.length))
 
     def _core(self, member: PeerId, disk: Disk, length: int) -> NodeCore:
-        options = self._ban_s, self._hold_echoes, self.seed, self.grace_s, self.checks.basis
+        options = self._ban_s, self._hold_echoes, self.seed, self.grace_s, self.checks.basis, self.computers.shapes
         return build_core(self.scenario, self._network, member, disk, length, self._verify, *options)
 
     def _assign_endpoints(self) -> dict[tuple[PeerId, PeerId], list[Process]]:

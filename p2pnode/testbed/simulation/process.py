@@ -36,6 +36,7 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.testbed.attacks.byzantine_node import ByzantineNode
 from p2pnode.testbed.attacks.forged_messages import Sign
+from p2pnode.testbed.attacks.vector_attacks import Shapes
 from p2pnode.testbed.simulation.learners import RandomLearner, SimulatedTrainer
 from p2pnode.testbed.simulation.links import VectorLink
 from p2pnode.testbed.simulation.scenario import Scenario
@@ -214,6 +215,7 @@ def build_core(
     seed: int,
     grace_s: float = inf,
     basis: Basis | None = None,
+    shapes: Shapes = (),
 ) -> NodeCore:
     """Build the core of a node that starts, or restarts from its disk.
 
@@ -221,7 +223,7 @@ def build_core(
         ban_s: seconds that its first ban of a peer lasts.
         hold_echoes: whether it delays echoes to sign them in batches.
         grace_s: seconds that it stays after its last step.
-        basis: that of the model, at whose layers an attack may aim.
+        basis, shapes: those of the model, at whose layers an attack may aim.
     """
     recipe, committee = scenario.recipe, scenario.committee
     context = Context(member, committee, network, recipe.dtype, length, disk, verify)
@@ -241,9 +243,8 @@ def build_core(
     handler = None
     if attacks:
         bases = slice_bases(basis, scenario.recipe) if basis else ()
-        handler = ByzantineNode(
-            protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, seed, bases, recipe.codec
-        )
+        sign, colluders = disk.sign_anything, scenario.byzantine_members
+        handler = ByzantineNode(protocol, vectors, sign, attacks, colluders, seed, bases, recipe.codec, shapes)
     partials: PartialTransfers[Any] = PartialTransfers()
     scores = PeerScores(committee.n, bans_max(committee, recipe), ban_s, SCORE_HALF_LIFE_S)
     engine = StepEngine(

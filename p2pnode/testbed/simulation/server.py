@@ -154,7 +154,9 @@ class Server:
         own = {member: torch.from_numpy(self._workers[member].train(step)) for member in attackers}
         are_models = self._exchange.what == "model"
         centre = torch.from_numpy(self.model) if are_models else None
-        return Proposals(honest, own, centre, are_models, self.first.basis, insider=self._insider)
+        return Proposals(
+            honest, own, centre, are_models, self.first.basis, shapes=self.first.shapes, insider=self._insider
+        )
 
     def aggregate(self, step: int, vectors: Mapping[PeerId, Tensor]) -> None:
         """See `Network.aggregate`."""

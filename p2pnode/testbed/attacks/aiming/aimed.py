@@ -6,10 +6,9 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from p2pnode.testbed.attacks.aiming.aims import ADAPT, CLIMB, GEOMETRIC, LASTING, MISLABEL, Aim
-from p2pnode.testbed.attacks.aiming.evasion import Disguise, steered
+from p2pnode.testbed.attacks.aiming.aims import BOTH, CLIMB, GEOMETRIC, LASTING, MISLABEL, TURN, Aim
+from p2pnode.testbed.attacks.aiming.evasion import Disguise
 from p2pnode.testbed.attacks.aiming.hidden_layers import hidden_layers, killing_pull
-from p2pnode.testbed.attacks.aiming.insider import StepInsider
 from p2pnode.testbed.attacks.aiming.variation import HonestVariation
 from p2pnode.testbed.attacks.line_search import BLIND_FACTOR
 from p2pnode.testbed.attacks.published import PoisonedFL
@@ -82,8 +81,8 @@ class Aimed:
         for name in LASTING:
             if weight := getattr(aim, name):
                 pull.add_(unit(self._lasting_direction(name, context)), alpha=weight)
-        if aim.kill and context.model is not None and (layers := hidden_layers(context.shapes)):
-            pull.add_(unit(killing_pull(layers[0], context.model, context.honest)), alpha=aim.kill)
+        if aim.kill and (layers := hidden_layers(context.shapes)) and (model := model_of(context)) is not None:
+            pull.add_(unit(killing_pull(layers[0], model, context.move_to(context.honest))), alpha=aim.kill)
         if aim.rival:
             pull.add_(unit(self._pull_of_rival(context)), alpha=aim.rival)
         pull = self._with_model(context, pull)
@@ -94,7 +93,7 @@ class Aimed:
             squares = unit(move + self._recent_moves(context)).square() * len(move)
             pull = pull.norm() * unit(pull / (1 + aim.quiet * squares))
         if aim.white:
-            pull = pull.norm() * unit(self._variation.filtered(pull, context.honest, context.shapes))
+            pull = pull.norm() * unit(self._variation.filtered(pull, context.move_to(context.honest), context.shapes))
         if aim.even:
             pull = pull.norm() * unit(pull.sign() * pull.abs() ** (1 - aim.even))
         if aim.aside:
@@ -134,11 +133,14 @@ class Aimed:
             way = self._disguise.disguised(way, insider, context)
         if insider is None or not aim.share:
             return way, aim.reach
-        if aim.steer == ADAPT or not isinstance(insider, StepInsider):
-            reach = self._adapted_reach * math.exp(_ADAPTATION * (insider.own_factor - aim.share))
-            self._adapted_reach = min(max(reach, _REACH_MIN), aim.reach)
+        reach = self._adapted_reach * math.exp(_ADAPTATION * (insider.own_factor - aim.share))
+        self._adapted_reach = min(max(reach, _REACH_MIN), aim.reach)
+        if not context.are_models or aim.steer not in (TURN, BOTH):
             return way, self._adapted_reach
-        return steered(aim, way, insider, context.gradient_sizes() if context.gradient_sizes else None)
+        model = _model_or_zeros(context)
+        along = unit(model - self._past.setdefault("first model", model.clone()))
+        way = unit(way - (1 - self._adapted_reach / aim.reach) * (way @ along).clamp(min=0) * along)
+        return way, aim.reach if aim.steer == TURN else self._adapted_reach
 
     def _pull_of_rival(self, context: AttackContext) -> Tensor:
         """The rival is a place among the honest vectors, so it changes if one before it is missing."""

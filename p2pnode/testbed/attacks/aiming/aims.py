@@ -96,15 +96,15 @@ class Aim:
             the noise of its batches takes less of its length.
         quiet: as `flat`, with the recent moves of the model for the sizes. So it avoids the weights that move fastest.
         burst: the rounds of attack between two pauses.
-        share: the attacker changes its reach until the judges leave it this share of its weight. In `trimmed`, it keeps
-            its own exact account of work, and steers it to this share of the limit. With 0, it does not steer.
-        steer: how it steers that account. It can `weaken` its pull, `turn` it away from the model's way, or do `both`.
-            To `adapt` is to change only the reach, as in `consensus`.
+        share: the attacker changes its reach until the judges leave it this share of its weight. With 0, it does
+            not steer.
+        steer: in `trimmed`, it can instead `turn` its pull away from the way that the model has come, or do `both`. To
+            `weaken` or to `adapt` is to change only the reach, as it always does in `consensus`.
         bait: before its `start`, it pulls with this reach towards the farthest honest vector, or away from it if the
             number is negative. That may get an honest site lowered, and it attacks whenever one is.
         probe: the weight, beside 1 for the pull, of a part that tries to learn where the judges' folds are blind.
         kill: the weight of a further direction, which switches the units of the first hidden linear layer off, one
-            after the other. Only an attacker in `consensus` knows that layer.
+            after the other. It needs the `AttackContext.shapes`, as `white` does.
         rival: the weight of the recent pull of one honest site, which was the farthest in the first rounds. A negative
             one keeps that site pushing back, so that the judges lower it.
         opponent: the place of that site among the honest ones, from 0. A larger number stands for the last one.
@@ -114,7 +114,7 @@ class Aim:
         level, across: the pull loses this share of its part along the weights, and along that way.
         white: the pull keeps to the inputs of each layer along which the honest updates vary, so it is short in a norm
             that whitens them. A direction is halved if its variance is the mean one over this number, so a smaller
-            number is stricter, and 0 turns it off. Only an attacker in `consensus` knows the layers.
+            number is stricter, and 0 turns it off.
     """
 
     mean: float = 0.0

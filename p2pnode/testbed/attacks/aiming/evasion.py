@@ -1,42 +1,12 @@
-"""How the attack `aimed` evades the judges: it steers its own account of work, or hides from their folds."""
+"""How the attack `aimed` hides from the judges' folds."""
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from p2pnode.defence.stages.accounts import factors_of
-from p2pnode.testbed.attacks.aiming.aims import TURN, WEAKEN, Aim
-from p2pnode.testbed.attacks.aiming.insider import Insider, StepInsider
+from p2pnode.testbed.attacks.aiming.aims import Aim
+from p2pnode.testbed.attacks.aiming.insider import Insider
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, random_like, unit
-
-_AT_GOAL, _BAND = 0.3, 0.2
-"""At its goal, the attacker takes the first share of a full pull. That falls by 1 for each band beyond the goal.
-
-The accounts are slow means. A controller with a memory of its own overshoots them, and does far less harm.
-"""
-
-_ALONG_MIN, _STRENGTH_MIN = -0.7, 0.003
-
-_CLIPPED_REACH = 1.5
-"""The rule shortens a pull from farther away, so a weakened one begins at this reach."""
-
-
-def steered(aim: Aim, way: Tensor, insider: StepInsider, sizes: Tensor | None) -> tuple[Tensor, float]:
-    """Returns the direction and the reach of a pull that holds the colluders' accounts at `aim.share` of their limits.
-
-    `way` has the length 1, and so has the result.
-    """
-    allowed = (
-        _AT_GOAL - (insider.judge.excesses[insider.colluders].max(axis=0) - aim.share * insider.free_excess) / _BAND
-    )
-    if aim.steer != WEAKEN:
-        ways = torch.from_numpy(insider.judge.ways[:, : len(way)]).to(way)
-        ways = ways if sizes is None else ways * (1 + sizes).sqrt()
-        # Turning away from one window's way may turn towards another's, so it visits each of them twice.
-        for along, most in [*zip(map(unit, ways), allowed.tolist(), strict=True)] * 2:
-            way = unit(way - max(0.0, float(along @ way) - max(most, _ALONG_MIN)) * along)
-    strength = 1.0 if aim.steer == TURN else max(float(allowed.min()), _STRENGTH_MIN)
-    return way, aim.reach if strength >= 1 else min(aim.reach, _CLIPPED_REACH) * strength
 
 
 class Disguise:

@@ -36,7 +36,7 @@ def killing_pull(layer: HiddenLayer, model: Tensor, moves: Tensor) -> Tensor:
     """Returns a pull that lowers the output of the layer's weakest living unit. It needs no data.
 
     The honest sites hardly resist, since other units take over. And a ReLU that is off has no gradient, so the harm
-    outlasts every window of the account of work.
+    outlasts the pull.
 
     Args:
         moves: the honest updates, as rows. A unit's row moves by its inputs times the move of its bias, which shows

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from p2pnode.testbed.attacks.aiming.aimed import are_equal, honest_move_and_radius
 from p2pnode.testbed.attacks.aiming.hidden_layers import hidden_layers
-from p2pnode.testbed.attacks.vector_attacks import AttackContext, unit
+from p2pnode.testbed.attacks.vector_attacks import AttackContext, model_of, unit
 
 _FIRST_ROUND = 2
 """Until then, the attacker sends the honest mean, since a new model still uses all its units."""
@@ -57,12 +57,11 @@ class Sleeper:
         if are_equal(honest):  # Masks hide the others, and the attacker's own update is of no use to it.
             radius, mean = radius / _SAVING_REACH, mean - move
         pull, (incoming, outgoing) = torch.zeros_like(mean), self._unit
-        if context.model is not None and len(incoming):
+        if (model := model_of(context)) is not None and len(incoming):
             if context.steps and context.slot.step + self._waking_rounds >= context.steps:
                 return mean + _WAKING_REACH * float(radius) * unit(pull.index_fill(0, incoming, 1))
-            pull[incoming] = (
-                (self._way_to_sleep(context.model[incoming]) - mean[incoming]) * context.n / context.byzantine
-            )
+            lacking = self._way_to_sleep(model[incoming]) - context.move_to(mean)[incoming]
+            pull[incoming] = lacking * context.n / context.byzantine
         length = _SAVING_REACH * float(radius)
         saving = outgoing if self._is_wide else outgoing[-1:]
         pull[saving] = ((length**2 - pull @ pull).clamp(min=0) / len(saving)).sqrt()

@@ -98,7 +98,7 @@ class Victim:
     """The network under attack. The attacks of a search follow from this alone.
 
     Args:
-        has_layers: whether its attackers know the model's layers, as in all recipes but `consensus`.
+        has_layers: whether an attack can run on a single layer, as in all recipes but `consensus`.
         rotates: whether its rule aggregates in a rotated basis.
         states_sizes: whether its members state gradient sizes, about which the attackers may lie.
         judges_work: whether its rule has judges, which the attackers may evade.
@@ -122,7 +122,7 @@ class Victim:
     @property
     def idle(self) -> list[str]:
         """The parameters of `aimed` that have no effect here."""
-        return ["kill", "white"] * self.has_layers + ["share", "probe"] * (not self.judges_work)
+        return ["share", "probe"] * (not self.judges_work)
 
     @property
     def can_be_split(self) -> bool:

@@ -9,10 +9,15 @@ import torch
 
 from p2pnode.aggregation import aggregate, aggregate_with_info
 from p2pnode.aggregation.basis import Basis
+from p2pnode.aggregation.guide import Guide
 from p2pnode.aggregation.kernels import cpu_rotated, llvm
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.aggregation.rules import rotated
+from p2pnode.arrays.vectors import from_wire, to_wire
+from p2pnode.config.recipe import WIRES
 from p2pnode.errors import NonFinite, ShapeMismatch
+from p2pnode.protocols.header import Slot
+from p2pnode.training.short_wires import aggregate_in_pieces
 from tests.p2pnode.aggregation.oracle import nnm, rotated_trimmed_mean
 from tests.raising import raises
 
@@ -150,3 +155,54 @@ def test_much_of_a_change_that_only_one_site_makes_survives():
 def test_basis_of_another_length_is_refused():
     with raises("training.shape-mismatch", ShapeMismatch, match="basis"):
         aggregate(ROTATED, normal(5, LONG)[:, 1:], f=1, basis=LONG)
+
+
+MIXED = Basis((300, 7, 90))
+"""The tests of the guided mean use this basis, which also has values that are not rotated."""
+
+
+def guided(rows, f, weights, spare):
+    """Returns the result in the rotated basis."""
+    guide = Guide(np.float32(weights), spare)
+    return MIXED.rotate(np.float64(rotated.trimmed_mean(torch.tensor(np.float32(rows)), f, MIXED, guide).numpy()))
+
+
+@pytest.mark.parametrize(("n", "f", "spare"), [(5, 1, 1), (9, 2, 2), (9, 2, 1)])
+def test_guided_result_is_the_weighted_mean_within_the_two_trimmed_means(n, f, spare):
+    random = np.random.default_rng(0)
+    rows, weights = random.normal(size=(n, MIXED.length)), random.dirichlet(np.ones(n))
+    kept = np.sort(MIXED.rotate(rows), axis=0)[f:-f]
+    expected = (weights @ MIXED.rotate(rows)).clip(kept[:-spare].mean(0), kept[spare:].mean(0))
+    assert guided(rows, f, weights, spare) == pytest.approx(expected, abs=1e-5)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_nodes_with_any_weights_stay_in_the_honest_range_and_come_closer(seed):
+    random, f = np.random.default_rng(seed), 1 + seed % 2
+    n = 4 * f + 1 + seed % 3
+    rows = np.vstack([random.choice([0.0, 1.0], (n - f, MIXED.length)), random.choice([-9.0, 9.0], (f, MIXED.length))])
+    results = []
+    for _ in range(6):
+        spare = int(random.integers(1, f + 1))
+        gathered = MIXED.restore(rows)[random.permutation(n)[: n - f + spare]]
+        results.append(guided(gathered, f, random.dirichlet(np.full(len(gathered), 0.1)), spare))
+    low, high = rows[:-f].min(0), rows[:-f].max(0)
+    assert ((low - 1e-5 <= results) & (results <= high + 1e-5)).all()
+    assert (np.ptp(results, axis=0) <= f / (n - 3 * f) * (high - low) + 1e-5).all()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wire", ["float32", "int8"])
+def test_compiled_guided_kernel_gives_the_bits_of_the_reference(wire):
+    random = np.random.default_rng(0)
+    sent = [to_wire(row, WIRES[wire], Slot(0)) for row in random.standard_normal((5, MIXED.length), np.float32)]
+    rows = torch.from_numpy(np.stack([from_wire(row) for row in sent]))
+    guide = Guide(np.float32(random.dirichlet(np.ones(5))), 1)
+    expected = rotated._trimmed_blocks(rows, 1, MIXED, guide)
+    if wire == "float32":
+        found = cpu_rotated.trimmed_blocks(rows, 1, MIXED, guide)
+        found[MIXED.unrotated] = 0
+    else:
+        found = torch.from_numpy(aggregate_in_pieces("rotated-trimmed-mean", sent, 1, MIXED, guide))
+        expected[MIXED.unrotated] = rotated.trimmed_values(rows[:, MIXED.unrotated], 1, guide)
+    assert found.equal(expected)

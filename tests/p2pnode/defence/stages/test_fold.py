@@ -119,3 +119,10 @@ def test_pull_that_one_fold_cannot_see_is_whole_in_the_others():
     assert np.linalg.norm(known.of(hidden)) < 1e-5 * length
     for secret in (b"a", b"b"):
         assert np.linalg.norm(Fold([shape], secret).of(hidden)) == pytest.approx(length, rel=0.1)
+
+
+@pytest.mark.parametrize("shapes", LAYOUTS.values(), ids=LAYOUTS)
+def test_models_are_folded_as_their_differences_from_the_origin_are(shapes):
+    random, fold = np.random.default_rng(0), Fold(shapes, b"secret")
+    origin, *models = random.standard_normal((4, sum(map(math.prod, shapes))), np.float32)
+    assert np.array_equal(fold.of_models(models, origin), fold.of(updates_of(np.array(models) - origin)))

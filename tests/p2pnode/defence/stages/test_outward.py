@@ -14,10 +14,10 @@ from benchmarks.quality.workloads import SGD
 from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
 from p2pnode.arrays.vectors import from_wire, to_wire
 from p2pnode.config.recipe import WIRES, build_recipe
-from p2pnode.defence.stages.leaving_out import ModelJudge
 from p2pnode.defence.stages.outward import MOVE_BACK_MAX, OutwardLimit
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
+from p2pnode.training import local_step
 from p2pnode.training.local_step import LocalStep, aggregate_received
 from p2pnode.updates.kernels import SPAN
 
@@ -226,16 +226,13 @@ def trained_on_unlike_digits(lr, attacks=()):
 
 
 @pytest.mark.long
-def test_limit_keeps_the_loss_from_exploding_while_nobody_is_left_out(monkeypatch):
-    monkeypatch.setattr(ModelJudge, "used", lambda _, members: [*range(len(members))])
+def test_limit_keeps_the_loss_from_exploding_without_a_judge(monkeypatch):
+    monkeypatch.setattr(local_step, "has_judges", lambda *_: False)
     limited = trained_on_unlike_digits(0.1, ["huge"])
     monkeypatch.setattr(OutwardLimit, "applied", lambda _, agreed, *rest: agreed)
     assert trained_on_unlike_digits(0.1, ["huge"]) > 30 * limited
 
 
 @pytest.mark.long
-def test_move_back_gets_no_honest_site_left_out(monkeypatch):
-    used, counts = ModelJudge.used, set()
-    monkeypatch.setattr(ModelJudge, "used", lambda *given: counts.add(len(used(*given))) or used(*given))
+def test_sites_that_alone_have_classes_keep_them_under_the_limit_and_the_judge():
     assert trained_on_unlike_digits(0.03) < 0.2
-    assert counts == {5}

@@ -35,7 +35,8 @@ def _one_thread():
 def chance(seed, process, recipe="trimmed", steps=9, **options):
     if recipe == "trimmed":  # A rule that rotates gets longer vectors.
         options.setdefault("rule", "trimmed-mean")
-    return RandomLearner(seed, process, build_recipe(recipe, Committee(4, 0), **options), 0, steps, aggregate_received)
+    four = Committee(4, 0)
+    return RandomLearner(seed, process, build_recipe(recipe, four, **options), four, steps, aggregate_received)
 
 
 def drawn(seed, process, steps=STEPS):

@@ -14,21 +14,20 @@ from benchmarks.quality.workloads import SGD
 from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.aiming.aims import Aim
-from p2pnode.testbed.attacks.aiming.insider import Insider, StepInsider
+from p2pnode.testbed.attacks.aiming.insider import Insider
 from p2pnode.testbed.harness.averaging import Averaging
 from tests.raising import raises
 
 
 @pytest.fixture
 def watched(monkeypatch):
-    """Returns for each round the attacker's account (or its factor), its distance, and the lowest honest factor."""
+    """Returns for each round the attacker's factor, its distance, and the lowest honest factor."""
     attack, seen = Aimed.__call__, []
 
     def watching(self, context):
         insider, false, mean = context.insider, attack(self, context), context.honest.mean(0)
         assert insider.opinions[4].tolist() == [255] * 4 + [0]
-        own = insider.judge.excesses[4].max() if isinstance(insider, StepInsider) else insider.own_factor
-        seen.append((own, float((false - mean).norm()), insider.lowest_honest_factor))
+        seen.append((insider.own_factor, float((false - mean).norm()), insider.lowest_honest_factor))
         return false
 
     def run(name, rounds, recipe="consensus"):
@@ -41,11 +40,22 @@ def watched(monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("steer", "share"), [("weaken", 0.5), ("turn", 0.9), ("both", 0.7)])
-def test_attacker_holds_its_account_at_the_chosen_share(watched, steer, share):
-    accounts, distances, _ = watched(f"aimed=constant=1+reach=4+share={share}+steer={steer}", 100, "trimmed")
-    assert accounts[50:].mean() == pytest.approx(share, abs=0.3)
+@pytest.mark.parametrize(("steer", "share"), [("weaken", 0.5), ("both", 0.9)])
+def test_attacker_of_trimmed_counts_in_the_chosen_share_of_the_steps(watched, steer, share):
+    counted, distances, _ = watched(f"aimed=constant=1+reach=4+share={share}+steer={steer}", 150, "trimmed")
+    assert counted[50:].mean() == pytest.approx(share, abs=0.1)
     assert distances.min() > 0
+
+
+@pytest.mark.parametrize(("steer", "turns", "weakens"), [("turn", 1, 0), ("weaken", 0, 1), ("both", 1, 1)])
+def test_attacker_that_is_left_out_turns_away_from_the_way_of_the_model_or_weakens_its_pull(steer, turns, weakens):
+    attack, way = Aimed(Aim.parse(f"constant=1+reach=4+share=0.9+steer={steer}")), torch.tensor([1.0, 0])
+    known = {"insider": Insider(lambda: np.array([1, 1, 0]), 3, [2]), "steps": 30, "are_models": True}
+    for step in range(30):
+        honest = step * way + torch.tensor([[0, 1], [0, -1]])
+        context = SimpleNamespace(honest=honest, centre=step * way, slot=Slot(step), move_to=lambda to: to, **known)
+        pull = attack(context) - step * way
+    assert (pull @ way < 0.01 * pull.norm(), pull.norm() < 0.1) == (turns, weakens)
 
 
 @pytest.mark.parametrize("limit", [0.2, 2])
@@ -54,6 +64,7 @@ def test_attacker_adapts_its_reach_until_it_keeps_its_share_of_the_weight(limit)
     insider = Insider(lambda: np.array([1, 1, limit / max(reach, limit)]), 3, [2])
     for step in range(100):
         context = SimpleNamespace(honest=honest, slot=Slot(step), move_to=lambda to: to, steps=100, insider=insider)
+        context.are_models = False
         reach = float((attack(context) - 0.5).norm() / 0.5**0.5)
     assert reach == pytest.approx(limit / 0.8, rel=0.01)
 
@@ -65,8 +76,8 @@ def test_attacker_that_adapts_holds_back_in_a_real_rule(watched):
 
 
 @pytest.mark.long
-def test_attacker_that_does_not_steer_exceeds_its_limit(watched):
-    assert watched("aimed=constant=1+reach=4", 60, "trimmed")[0].max() > 1.3
+def test_attacker_that_does_not_steer_is_left_out(watched):
+    assert not watched("aimed=constant=1+reach=4", 60, "trimmed")[0][10:].any()
 
 
 def test_bursts_and_baits_have_their_lengths(watched):
@@ -89,19 +100,13 @@ def test_rival_stays_the_site_that_was_the_farthest_in_the_first_rounds():
     assert (false - honest.mean(0)).argmin() == 1
 
 
-def test_colluders_may_exceed_their_limit_while_an_honest_standing_is_lower():
-    node = SimpleNamespace(judges=[SimpleNamespace(standings=np.array([1, 1 / 16, 1, 1, 0.01]))])
-    assert StepInsider(node, 5, [4]).free_excess == 2
-
-
 @pytest.mark.long
 def test_attacker_that_withholds_splits_the_nodes_of_trimmed_and_frames_nobody(monkeypatch):
     aggregate, views = Averaging.aggregate, []
 
     def watching(self, step, vectors):
         aggregate(self, step, vectors)
-        judges = [node.judges[0] for node in self.nodes.values()]
-        views.append({tuple(judge.used(range(5))) for judge in judges})
+        views.append({tuple(node.judge.counted.nonzero()[0].tolist()) for node in self.nodes.values()})
 
     monkeypatch.setattr(Averaging, "aggregate", watching)
     work = replace(long_adam(Path(), 1), optimizer=SGD, lr=0.03, steps=3000)
