@@ -38,12 +38,24 @@ def kept_or_own(files: Home, choice: str | None) -> Home:
 
 
 def kept_for_export(files: Home, *, has_code: bool) -> str | None:
-    """Returns the kept model that stands for a run without a final one, and says so. None leaves it to the checkpoint.
+    """Returns the kept model that stands for a run without a sound final one, and says so. None takes the run's own.
 
     A run with `--keep-best` stands for its best model. And only the model's code can read a script's checkpoint.
     """
+    from p2pnode.node.final_weights.keeping import ends_ruined  # It loads torch.
+
     genesis, index = genesis_in(files.genesis), _readable(files)
-    if genesis is None or index.latest is None or network_of(files.model) == genesis.network.hex():
+    if genesis is None or index.latest is None:
+        return None
+    if genesis.resolved_recipe.consensus is None and ends_ruined(files, index, genesis.training.steps):
+        assert index.best is not None
+        print_status(
+            "[yellow]warning[/]",
+            f"the last model is ruined at this site ({index.scores[index.latest]}), so this is the kept one of step "
+            f"{index.best} ({index.scores[index.best]}). For the last one, add --kept {index.latest}",
+        )
+        return BEST
+    if network_of(files.model) == genesis.network.hex():
         return None
     if genesis.keep_best and index.best is not None:
         text = f"this run has --keep-best, and has not finished. By this site's scores, round {index.best} is the best"

@@ -67,7 +67,7 @@ def export(
 
     folder, files = out.endswith("/") or Path(out).is_dir(), _chosen_model(home, run, step)
     chosen = kept_or_own(files, kept or kept_for_export(files, has_code=task is not None))
-    failed = warn_of(failure_of(chosen))
+    failed = warn_of(failure_of(chosen if kept else files))
     if not failed:
         warn_of_verdicts(chosen)
     if chosen is files:

@@ -26,6 +26,9 @@ _SAME_ACCURACY, OTHER_ACCURACY = 0.02, 0.1
 _QUOTED_MAX = 8
 """Peers whose figures a verdict has."""
 
+PAST_ITS_BEST = "no better", "higher loss", "worse than earlier", "weights exploded"
+"""After a verdict of these kinds, an earlier model may be the better one."""
+
 _TRY_ALONE = "check that the model learns at this site alone. If it does, compare the sites' learning rates and data"
 
 _COMPARE_DATA = (
@@ -60,8 +63,7 @@ class ModelVerdict:
 
     def with_way_back(self, words: str) -> ModelVerdict:
         """Returns a verdict on a model that was better earlier with these words after its remedy."""
-        is_past_its_best = self.kind in ("no better", "higher loss", "worse than earlier", "weights exploded")
-        return ModelVerdict(self.kind, f"{self.text}. {words}") if is_past_its_best else self
+        return ModelVerdict(self.kind, f"{self.text}. {words}") if self.kind in PAST_ITS_BEST else self
 
 
 INITIAL = ModelVerdict(

@@ -70,8 +70,11 @@ def test_verdict_names_the_command_that_exports_the_best_model(tmp_path, call, r
     assert 3 <= len(index.scores) <= KEPT_MAX
     for step, score in index.scores.items():
         assert exported_loss(call, home, "--kept", str(step))[0] == pytest.approx(score.loss, rel=1e-4)
-    (best, _), (last, told) = exported_loss(call, home, "--kept", "best"), exported_loss(call, home)
-    assert (last > 2 * best, "--kept best" in told) == (True, True)
+    (best, _), (default, told) = exported_loss(call, home, "--kept", "best"), exported_loss(call, home)
+    if recipe == "consensus":
+        assert (default > 2 * best, "--kept best" in told) == (True, True)
+    else:
+        assert (default, "add --kept 36" in told) == (best, True)
     [run] = json.loads(call("runs", home.path, "--json")[1])["runs"]
     assert [one["step"] for one in run["kept"] if one["best"]] == [index.best]
     KeptModels(scores={step: KeptScore(loss=abs(step - 3), accuracy=1) for step in (2, 3, 5)}).save(home)
