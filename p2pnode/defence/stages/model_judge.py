@@ -2,6 +2,9 @@
 
 A node states no opinion, so nodes may disagree about a member. That does no harm to the agreement, because the weights
 are only a `Guide` within the range that the trimming allows. A lowered member keeps the force of a usual one.
+
+While nobody is lowered or far, the weights do not depend on the node's secret. Nodes that have gathered the same models
+then get the same aggregate, which need not travel in a later sub-round.
 """
 
 from collections.abc import Sequence
@@ -12,11 +15,12 @@ from numpy.typing import NDArray
 
 from p2pnode.aggregation.huber import floored_huber_weights
 from p2pnode.aggregation.reproducible import Array, clipping, squared_distances
-from p2pnode.arrays.vectors import Vector, WireVector
+from p2pnode.arrays.vectors import Vector, WireVector, from_wire, length_of
 from p2pnode.defence.stages.accounts import Accounts, lowered_prior
 from p2pnode.defence.stages.fold import MAGNITUDE_MAX, Fold, Shapes
 from p2pnode.defence.stages.judge import Judge
 from p2pnode.protocols.header import PeerId
+from p2pnode.updates.kernels import CHUNK, chunks
 
 FAR = 4
 """A model counts as if it were at most so many radii from the central one.
@@ -62,7 +66,10 @@ class ModelJudge(Judge):
         updates = updates[central] + (updates - updates[central]) * shortening.astype(np.float32)[:, None]
         opinions, wide = self._opinions[members], updates.astype(np.float64)
         prior = lowered_prior(np.ones(len(members)), opinions, self._f)
-        weights = floored_huber_weights(wide @ wide.T, self._f, prior)
+        products = _products(models) if shortening.min() == 1 else wide @ wide.T
+        # The last bits of the products depend on the processor.
+        weights = floored_huber_weights(products, self._f, prior).astype(np.float16).astype(np.float64)
+        weights /= weights.sum()
 
         aggregate, kept = weights.astype(np.float32) @ updates, weights / prior
         if step > self._last_step[0]:  # A restarted node may repeat a step.
@@ -71,8 +78,9 @@ class ModelJudge(Judge):
             self._round.add_step(aggregate, updates[members.index(self._me)] if self._me in members else None)
         self._round.add_pulls(members, (updates - aggregate) * (kept / kept.max()).astype(np.float32)[:, None])
 
+        cut = weights @ (1 - shortening)
         weights *= shortening
-        weights[central] += 1 - weights.sum()
+        weights[central] += cut
         return weights.astype(np.float32)
 
     def end_step(self) -> None:
@@ -102,6 +110,20 @@ class _Round:
         self.way += move
         if own_update is not None:
             self.own_update = own_update if self.own_update is None else self.own_update + own_update
+
+
+@np.errstate(over="ignore")
+def _products(models: Sequence[WireVector]) -> Array:
+    """Returns the inner products of the whole models' differences from the first one, a chunk at a time."""
+    length, products = length_of(models[0]), np.zeros((len(models), len(models)))
+    buffer = np.zeros((len(models), min(length, CHUNK)), np.float32)
+    for chunk in chunks(length, CHUNK):
+        first, rows = from_wire(models[0], chunk), buffer[:, : chunk.stop - chunk.start]
+        for model, row in zip(models[1:], rows[1:], strict=True):
+            np.subtract(from_wire(model, chunk), first, out=row)
+        rows.clip(-MAGNITUDE_MAX, MAGNITUDE_MAX, out=rows)  # Two huge numbers may have cancelled in the fold.
+        products += rows @ rows.T
+    return products
 
 
 def _around_central(updates: Vector) -> tuple[int, Array]:

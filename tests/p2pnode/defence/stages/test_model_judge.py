@@ -159,6 +159,12 @@ def test_steady_pull_that_alone_moves_weights_which_the_sites_hardly_feel_is_low
     assert judge.accounts.lowered().keys() == {*range(n - f, n)}
 
 
+@pytest.mark.parametrize(("n", "f"), [(5, 1), (9, 2)])
+def test_nodes_that_lower_nobody_get_the_same_bits(n, f):
+    network = Network(n=n, f=f, rows=40).run(1)
+    assert all(site.vector.equal(network.sites[0].vector) for site in network.sites)
+
+
 def test_site_counts_in_full_after_its_accident():
     network = Network().run(5)
     network.sites[0].rate = 1e6
