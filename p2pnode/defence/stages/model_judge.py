@@ -14,13 +14,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.aggregation.huber import floored_huber_weights
-from p2pnode.aggregation.reproducible import Array, clipping, squared_distances
+from p2pnode.aggregation.reproducible import Array, clipping, squared_distances, total
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire, length_of
 from p2pnode.defence.stages.accounts import Accounts, lowered_prior
 from p2pnode.defence.stages.fold import MAGNITUDE_MAX, Fold, Shapes
 from p2pnode.defence.stages.judge import Judge
 from p2pnode.protocols.header import PeerId
-from p2pnode.updates.kernels import CHUNK, chunks
+from p2pnode.updates.codecs import CODECS
+from p2pnode.updates.decoding import Decoder
+from p2pnode.updates.kernels import CHUNK, spans, whole_blocks
 
 FAR = 4
 """A model counts as if it were at most so many radii from the central one.
@@ -62,14 +64,11 @@ class ModelJudge(Judge):
             last: the model that the node has adopted last.
         """
         members, updates = [*members], self._fold.of_models(models, last)
-        central, shortening = _around_central(updates)
+        central, shortening, products = _around_central(_products(models), updates)
         updates = updates[central] + (updates - updates[central]) * shortening.astype(np.float32)[:, None]
-        opinions, wide = self._opinions[members], updates.astype(np.float64)
+        opinions = self._opinions[members]
         prior = lowered_prior(np.ones(len(members)), opinions, self._f)
-        products = _products(models) if shortening.min() == 1 else wide @ wide.T
-        # The last bits of the products depend on the processor.
-        weights = floored_huber_weights(products, self._f, prior).astype(np.float16).astype(np.float64)
-        weights /= weights.sum()
+        weights = floored_huber_weights(products, self._f, prior)
 
         aggregate, kept = weights.astype(np.float32) @ updates, weights / prior
         if step > self._last_step[0]:  # A restarted node may repeat a step.
@@ -112,31 +111,29 @@ class _Round:
             self.own_update = own_update if self.own_update is None else self.own_update + own_update
 
 
-@np.errstate(over="ignore")
 def _products(models: Sequence[WireVector]) -> Array:
-    """Returns the inner products of the whole models' differences from the first one, a chunk at a time."""
-    length, products = length_of(models[0]), np.zeros((len(models), len(models)))
-    buffer = np.zeros((len(models), min(length, CHUNK)), np.float32)
-    for chunk in chunks(length, CHUNK):
-        first, rows = from_wire(models[0], chunk), buffer[:, : chunk.stop - chunk.start]
-        for model, row in zip(models[1:], rows[1:], strict=True):
-            np.subtract(from_wire(model, chunk), first, out=row)
-        rows.clip(-MAGNITUDE_MAX, MAGNITUDE_MAX, out=rows)  # Two huge numbers may have cancelled in the fold.
-        products += rows @ rows.T
+    """Returns the models' inner products, with the same bits everywhere. A short wire is converted a span at a time."""
+    decoder, count = Decoder(CODECS["float32"], len(models)), len(models)
+    products = np.zeros((count, count))
+    for span in spans(length_of(models[0])):
+        length, rows = span.stop - span.start, [whole_blocks(from_wire(model, span)).view(np.uint8) for model in models]
+        decoder.products(rows, length, of_chunks := np.empty((-(-length // CHUNK), count, count)))
+        products += total(of_chunks)
     return products
 
 
-def _around_central(updates: Vector) -> tuple[int, Array]:
-    """Returns the place of the central update, and the factor that brings each one within `FAR` radii of it.
+def _around_central(products: Array, updates: Vector) -> tuple[int, Array, Array]:
+    """Returns the central model's place, the factors that bring all within `FAR` radii of it, and their products then.
 
-    The central update has more than half of all within the smallest radius. Among 2f+3 or more, f attackers and one
-    honest accident therefore cannot widen that radius beyond a distance between two other updates. Sites that nearly
-    agree, as in a later sub-round, would have no room. So the radius is at least the central update's length.
-    The fold does not show how long an update is that it has clamped, so such a one gets the factor 0.
+    The central model has more than half of all within the smallest radius. Among 2f+3 or more, f attackers and one
+    honest accident therefore cannot widen that radius beyond a distance between two other models. Sites that nearly
+    agree, as in a later sub-round, would have no room. So the radius is at least the length of the central update.
+    The judge cannot measure a folded update that is clamped, so such a one gets the factor 0.
     """
-    wide = updates.astype(np.float64)
-    distances = np.sqrt(squared_distances(products := wide @ wide.T))
-    radii = np.sort(distances)[:, len(updates) // 2]
+    distances = np.sqrt(squared_distances(products))
+    radii = np.sort(distances)[:, len(products) // 2]
     place = int(radii.argmin())
-    reach = FAR * max(radii[place], np.sqrt(products[place, place]))
-    return place, clipping(distances[place], reach) * (np.abs(updates).max(axis=1) < np.float32(MAGNITUDE_MAX))
+    reach = FAR * max(radii[place], float(np.linalg.norm(updates[place].astype(np.float64))))
+    factors = clipping(distances[place], reach) * (np.abs(updates).max(axis=1) < np.float32(MAGNITUDE_MAX))
+    centred = products - (products[place, :, None] + products[place]) + products[place, place]
+    return place, factors, centred * np.outer(factors, factors)
