@@ -56,7 +56,7 @@ def _is_plain_classification(task: Task) -> bool:
 
     if task.train.weights is not None or (classes := checked_classes(task.train)) is None:
         return False
-    features, labels = task.train.take(torch.arange(min(len(classes), _SAMPLES_TRIED)))
+    features, labels = task.train.take(torch.arange(min(len(classes), _SAMPLES_TRIED), device="cpu"))
     balance = Balance(classes)
     with torch.no_grad(), balance.adjusting():  # It raises whatever training would.
         task.loss(outputs := call(task.model(seed=0), features), labels)
@@ -67,7 +67,8 @@ def _is_plain_classification(task: Task) -> bool:
         return False
     # An untrained model finds all classes equally likely, and then a smoothed or a focal loss may look plain. A loss
     # that skips another label than `IGNORED` fails on these, which matters since only other sites may have that label.
-    logits = torch.randn(count + 1, count, generator=torch.Generator().manual_seed(0)).log_softmax(1)
-    labels = torch.tensor([*range(count), IGNORED])
+    random = torch.Generator(device="cpu").manual_seed(0)
+    logits = torch.randn(count + 1, count, generator=random, device="cpu").log_softmax(1)
+    labels = torch.tensor([*range(count), IGNORED], device="cpu")
     expected = functional.cross_entropy(balance.adjust(logits), labels)
     return torch.allclose(balance.adjusted(task.loss)(logits, labels), expected)

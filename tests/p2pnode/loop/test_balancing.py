@@ -112,7 +112,7 @@ def test_ranks_follow_the_shares_when_they_change_during_the_run(tmp_path, monke
         while not network.finished:
             loss(model(torch.ones(1, 1)), torch.ones(1)).backward()
             optimizer.step()
-    assert (sent[1], sent[-1]) == ([0.01, 2, 1], [0.01, 7, 3])
+    assert (sent[1], sent[-1]) == ([0.01, True, 2, 1], [0.01, True, 7, 3])
 
 
 def test_call_inside_the_block_gets_the_networks_shares_or_is_refused(tmp_path):

@@ -48,7 +48,7 @@ def test_attacker_of_trimmed_counts_in_the_chosen_share_of_the_steps(watched, st
 
 
 @pytest.mark.parametrize(("steer", "turns", "weakens"), [("turn", 1, 0), ("weaken", 0, 1), ("both", 1, 1)])
-def test_attacker_that_is_left_out_turns_away_from_the_way_of_the_model_or_weakens_its_pull(steer, turns, weakens):
+def test_attacker_that_is_lowered_turns_away_from_the_way_of_the_model_or_weakens_its_pull(steer, turns, weakens):
     attack, way = Aimed(Aim.parse(f"constant=1+reach=4+share=0.9+steer={steer}")), torch.tensor([1.0, 0])
     known = {"insider": Insider(lambda: np.array([1, 1, 0]), 3, [2]), "steps": 30, "are_models": True}
     for step in range(30):
@@ -76,8 +76,8 @@ def test_attacker_that_adapts_holds_back_in_a_real_rule(watched):
 
 
 @pytest.mark.long
-def test_attacker_that_does_not_steer_is_left_out(watched):
-    assert not watched("aimed=constant=1+reach=4", 60, "trimmed")[0][10:].any()
+def test_attacker_that_does_not_steer_is_lowered(watched):
+    assert watched("aimed=constant=1+reach=4", 60, "trimmed")[0][10:].max() < 0.5
 
 
 def test_bursts_and_baits_have_their_lengths(watched):
@@ -102,14 +102,15 @@ def test_rival_stays_the_site_that_was_the_farthest_in_the_first_rounds():
 
 @pytest.mark.long
 def test_attacker_that_withholds_splits_the_nodes_of_trimmed_and_frames_nobody(monkeypatch):
-    aggregate, views = Averaging.aggregate, []
+    aggregate, models, lowered = Averaging.aggregate, set(), set()
 
     def watching(self, step, vectors):
         aggregate(self, step, vectors)
-        views.append({tuple(node.judge.counted.nonzero()[0].tolist()) for node in self.nodes.values()})
+        models.add(len({node.trainer.vector.numpy().tobytes() for node in self.nodes.values()}))
+        lowered.update(*(node.judge.accounts.lowered() for node in self.nodes.values()))
 
     monkeypatch.setattr(Averaging, "aggregate", watching)
     work = replace(long_adam(Path(), 1), optimizer=SGD, lr=0.03, steps=3000)
     attacked_model(work, 1, 1, ["huge", "withhold"], weighs=False, own={}, recipe="trimmed")
-    assert any(len(view) == 2 for view in views)
-    assert set().union(*views) == {(0, 1, 2, 3), (0, 1, 2, 3, 4)}
+    assert max(models) > 1
+    assert lowered <= {4}
