@@ -51,8 +51,8 @@ def kept_for_export(files: Home, *, has_code: bool) -> str | None:
         assert index.best is not None
         print_status(
             "[yellow]warning[/]",
-            f"the last model is ruined at this site ({index.scores[index.latest]}), so this is the kept one of step "
-            f"{index.best} ({index.scores[index.best]}). For the last one, add --kept {index.latest}",
+            f"the last model is much worse at this site ({index.scores[index.latest]}), so this is the kept one of "
+            f"step {index.best} ({index.scores[index.best]}). For the last one, add --kept {index.latest}",
         )
         return BEST
     if network_of(files.model) == genesis.network.hex():

@@ -175,11 +175,11 @@ class LocalStep:
         if self._defence is None or self._recipe.exchanges[exchange].what != "model":
             return by_rule(rows)
         if own is not None and self._recipe.judges_work:
-            last = _array(self.trainer.vector)
+            last = cache(lambda: _array(self.trainer.vector))  # It may be a copy.
             if step not in self._defence.outward:
-                self._defence.limit(step, rows, rows[own], last, self.basis.tensors, self._f)
+                self._defence.limit(step, rows, rows[own], last(), self.basis.tensors, self._f)
             if self.judge is not None and members:
-                weights = self.judge.weights(step, members, rows, last)
+                weights = self.judge.weights(step, members, rows, last())
                 if (spare := len(rows) - self._quorum) > 0:
                     guide = Guide(weights, spare)
                     by_rule = partial(aggregate_guided, guide, self._f, self.basis_at(step, exchange), by_rule)

@@ -128,6 +128,11 @@ class Judge(JudgeState):
         )
         self._of_members[members], self._opinions[members] = own, opinions_of(np.stack(factors))
 
+    def _scale_for(self, pulls: Vector, growth: float) -> np.float32:
+        """Returns the factor that keeps a round's usual pull within so many times that of the run, if it has one."""
+        most = growth * self._of_run[_USUAL_PULL]
+        return np.float32(most / max(most, _median(_lengths(pulls))) if most else 1)
+
     def _learn_axes(self, update: Vector) -> None:
         """The change from the last update leaves out the site's steady pull."""
         self._of_run[_OWN_ROUNDS] += 1

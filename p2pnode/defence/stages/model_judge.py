@@ -83,10 +83,17 @@ class ModelJudge(Judge):
         return weights.astype(np.float32)
 
     def end_step(self) -> None:
-        """Measures the members' pulls, if the step has completed a round."""
+        """Measures the members' pulls, if the step has completed a round.
+
+        A node that lacked a spare model during an accident sees huge pulls, which must not dominate its running means.
+        """
         if (ended := self._round).steps >= self._round_steps:
             members, self._round = sorted(ended.members), _Round(len(self._names), self._fold.width)
-            self.measure(members, self._f, ended.way, ended.pulls[members], ended.own_update)
+            pulls, own = ended.pulls[members], ended.own_update
+            scale = self._scale_for(pulls, FAR)
+            self.measure(members, self._f, scale * ended.way, scale * pulls, None if own is None else scale * own)
+            # The axes follow the node's own updates, whose work therefore looks larger to it than to any peer.
+            self._opinions[self._me] = 0
 
     def _arrays(self) -> dict[str, NDArray[Any]]:
         return {**super()._arrays(), "last_step": self._last_step, "accounts": self.accounts.table}

@@ -144,6 +144,18 @@ def test_site_whose_pull_has_grown_keeps_the_force_of_a_usual_one(length):
     assert 0.5 < weights[4] * length / weights[0] < 2
 
 
+def test_one_huge_round_does_not_blind_the_judge():
+    def models(step, noise):
+        return 1e8 * noise if step == 5 else np.where(IS_FLAT, 0, noise) + np.c_[[0, 0, 0, 0, 1]] * IS_FLAT
+
+    assert weights_after(40, models)[0].accounts.factors[4] < 0.3
+
+
+def test_node_never_lowers_itself():
+    judge, _ = weights_after(20, lambda _, noise: np.where(IS_FLAT, 0, noise) + np.c_[[1, 0, 0, 0, 0]] * IS_FLAT)
+    assert judge.accounts.lowered() == {}
+
+
 def test_short_steps_are_judged_as_rounds_of_ten_gradients():
     judge, _ = weights_after(30, lambda _, noise: np.where(IS_FLAT, np.c_[[0.05] * 4 + [1]], 1) * noise, local_steps=2)
     assert judge.accounts.lowered()[4].rounds in (15, 20, 25)

@@ -107,7 +107,7 @@ def test_attacker_that_withholds_splits_the_nodes_of_trimmed_and_frames_nobody(m
     def watching(self, step, vectors):
         aggregate(self, step, vectors)
         models.add(len({node.trainer.vector.numpy().tobytes() for node in self.nodes.values()}))
-        lowered.update(*(node.judge.accounts.lowered() for node in self.nodes.values()))
+        lowered.update(*(np.flatnonzero(node.judge.accounts.factors < 0.3) for node in self.nodes.values()))
 
     monkeypatch.setattr(Averaging, "aggregate", watching)
     work = replace(long_adam(Path(), 1), optimizer=SGD, lr=0.03, steps=3000)
