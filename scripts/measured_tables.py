@@ -168,11 +168,13 @@ def _searched() -> str:
         def with_share(worst: Sequence[float]) -> str:
             return f"{100 * fmean(worst):.1f} % ({100 * fmean(map(share_closed, worst, alone, marks)):.0f})"
 
+        is_trimmed = grid.recipe == "trimmed"
+        variants = {"two attackers of seven": grid.f == 2, "balanced": network == BALANCED, "`trimmed`": is_trimmed}
         alone, marks = scores("alone"), [one.mark() for one in seeds]
         return [
-            f"`{grid.workload}`" + ", two attackers of seven" * (grid.f == 2) + ", balanced" * (network == BALANCED),
+            ", ".join([f"`{grid.workload}`", *(words for words, applies in variants.items() if applies)]),
             *(f"{100 * fmean(each):.1f} %" for each in (alone, marks, scores(f"{network} {CALM}"))),
-            "–" if network == BALANCED else with_share(scores(name, _FORMER_RULE)),
+            "–" if network == BALANCED else with_share(scores(name, _FORMER_TRIMMED if is_trimmed else _FORMER_RULE)),
             with_share(scores(name)),
         ]
 

@@ -1,9 +1,10 @@
-"""Lets a node of `trimmed` weigh the gathered models as `consensus` weighs its updates, by the node's own `Judge`.
+"""Lets a node of `trimmed` weigh the gathered models by its own `Judge`, which is that of `consensus`.
 
 A node states no opinion, so nodes may disagree about a member. That does no harm to the agreement, because the weights
 are only a `Guide` within the range that the trimming allows. A lowered member keeps the force of a usual one.
+That range already limits a long pull. A Huber mean would limit it twice, and drop most of what one site alone learns.
 
-While nobody is lowered or far, the weights do not depend on the node's secret. Nodes that have gathered the same models
+While nobody is lowered or far, all weights are equal. Nodes that have gathered the same models
 then get the same aggregate, which need not travel in a later sub-round.
 """
 
@@ -13,21 +14,17 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.aggregation.huber import floored_huber_weights
-from p2pnode.aggregation.reproducible import Array, clipping, squared_distances, total
-from p2pnode.arrays.vectors import Vector, WireVector, from_wire, length_of
+from p2pnode.aggregation.reproducible import clipping, squared_distances
+from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.defence.stages.accounts import Accounts, lowered_prior
 from p2pnode.defence.stages.fold import MAGNITUDE_MAX, Fold, Shapes
 from p2pnode.defence.stages.judge import Judge
 from p2pnode.protocols.header import PeerId
-from p2pnode.updates.codecs import CODECS
-from p2pnode.updates.decoding import Decoder
-from p2pnode.updates.kernels import CHUNK, spans, whole_blocks
 
 FAR = 4
 """A model counts as if it were at most so many radii from the central one.
 
-The Huber mean clips only f models, so f attackers could else follow an honest site whose update has exploded.
+The trimming drops only f values at each end, so f attackers could else follow an honest site whose update has exploded.
 """
 
 ROUND_GRADIENTS = 10
@@ -64,23 +61,23 @@ class ModelJudge(Judge):
             last: the model that the node has adopted last.
         """
         members, updates = [*members], self._fold.of_models(models, last)
-        central, shortening, products = _around_central(_products(models), updates)
-        updates = updates[central] + (updates - updates[central]) * shortening.astype(np.float32)[:, None]
+        central, shortening = _around_central(updates)
+        updates = updates[central] + (updates - updates[central]) * shortening[:, None]
         opinions = self._opinions[members]
         prior = lowered_prior(np.ones(len(members)), opinions, self._f)
-        weights = floored_huber_weights(products, self._f, prior)
+        weights = (prior / prior.sum()).astype(np.float32)
 
-        aggregate, kept = weights.astype(np.float32) @ updates, weights / prior
+        aggregate = weights @ updates
         if step > self._last_step[0]:  # A restarted node may repeat a step.
             self._last_step[0] = step
             self.accounts.enter(members, prior / prior.max(), opinions)
             self._round.add_step(aggregate, updates[members.index(self._me)] if self._me in members else None)
-        self._round.add_pulls(members, (updates - aggregate) * (kept / kept.max()).astype(np.float32)[:, None])
+        self._round.add_pulls(members, updates - aggregate)
 
         cut = weights @ (1 - shortening)
         weights *= shortening
         weights[central] += cut
-        return weights.astype(np.float32)
+        return weights
 
     def end_step(self) -> None:
         """Measures the members' pulls, if the step has completed a round.
@@ -118,29 +115,17 @@ class _Round:
             self.own_update = own_update if self.own_update is None else self.own_update + own_update
 
 
-def _products(models: Sequence[WireVector]) -> Array:
-    """Returns the models' inner products, with the same bits everywhere. A short wire is converted a span at a time."""
-    decoder, count = Decoder(CODECS["float32"], len(models)), len(models)
-    products = np.zeros((count, count))
-    for span in spans(length_of(models[0])):
-        length, rows = span.stop - span.start, [whole_blocks(from_wire(model, span)).view(np.uint8) for model in models]
-        decoder.products(rows, length, of_chunks := np.empty((-(-length // CHUNK), count, count)))
-        products += total(of_chunks)
-    return products
+def _around_central(updates: Vector) -> tuple[int, Vector]:
+    """Returns the place of the central update, and the factor that brings each one within `FAR` radii of it.
 
-
-def _around_central(products: Array, updates: Vector) -> tuple[int, Array, Array]:
-    """Returns the central model's place, the factors that bring all within `FAR` radii of it, and their products then.
-
-    The central model has more than half of all within the smallest radius. Among 2f+3 or more, f attackers and one
-    honest accident therefore cannot widen that radius beyond a distance between two other models. Sites that nearly
-    agree, as in a later sub-round, would have no room. So the radius is at least the length of the central update.
-    The judge cannot measure a folded update that is clamped, so such a one gets the factor 0.
+    The central update has more than half of all within the smallest radius. Among 2f+3 or more, f attackers and one
+    honest accident therefore cannot widen that radius beyond a distance between two other updates. Sites that nearly
+    agree, as in a later sub-round, would have no room. So the radius is at least the central update's length.
+    The fold does not show how long an update is that it has clamped, so such a one gets the factor 0.
     """
-    distances = np.sqrt(squared_distances(products))
-    radii = np.sort(distances)[:, len(products) // 2]
+    wide = updates.astype(np.float64)
+    distances = np.sqrt(squared_distances(products := wide @ wide.T))
+    radii = np.sort(distances)[:, len(updates) // 2]
     place = int(radii.argmin())
-    reach = FAR * max(radii[place], float(np.linalg.norm(updates[place].astype(np.float64))))
-    factors = clipping(distances[place], reach) * (np.abs(updates).max(axis=1) < np.float32(MAGNITUDE_MAX))
-    centred = products - (products[place, :, None] + products[place]) + products[place, place]
-    return place, factors, centred * np.outer(factors, factors)
+    factors = clipping(distances[place], FAR * max(radii[place], np.sqrt(products[place, place])))
+    return place, factors.astype(np.float32) * (np.abs(updates).max(axis=1) < np.float32(MAGNITUDE_MAX))

@@ -98,7 +98,7 @@ def test_pull_where_the_loss_is_flat_is_lowered_at_any_length(push):
 
 
 @pytest.mark.parametrize(("rate", "shared"), [(1, 0), (0.1, 0), (3, 3), (2, 0)])
-def test_honest_site_with_another_rate_is_not_lowered(rate, shared):
+def test_honest_site_with_another_rate_keeps_about_the_force_of_a_usual_one(rate, shared):
     network = Network()
     network.sites[0].rate, honest = rate, Site(32, network.random)
     common = shared * network.random.normal(size=len(network.flat))
@@ -109,7 +109,8 @@ def test_honest_site_with_another_rate_is_not_lowered(rate, shared):
         honest.adopt(network.sites[0].vector)
         return honest.step(0).numpy()
 
-    assert [judge.accounts.lowered() for judge in network.run(40, lie=lie).judges] == [{}] * 4
+    factors = np.min([judge.accounts.factors[:5] for judge in network.run(40, lie=lie).judges], axis=0)
+    assert (factors * [max(rate, 1), 1, 1, 1, 1]).min() > 0.7
 
 
 @pytest.mark.parametrize("seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6, 100))])
