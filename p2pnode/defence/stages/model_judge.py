@@ -4,8 +4,8 @@ A node states no opinion, so nodes may disagree about a member. That does no har
 are only a `Guide` within the range that the trimming allows. A lowered member keeps the force of a usual one.
 That range already limits a long pull. A Huber mean would limit it twice, and drop most of what one site alone learns.
 
-While nobody is lowered or far, all weights are equal. Nodes that have gathered the same models
-then get the same aggregate, which need not travel in a later sub-round.
+While nobody is lowered or far, all weights are equal. Nodes that have gathered the same models then get the same
+aggregate, which need not travel in a later sub-round.
 """
 
 from collections.abc import Sequence
