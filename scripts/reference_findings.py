@@ -269,21 +269,9 @@ _BLOCKS: list[str | list[Row]] = [
             "attach.zeros-not-kept",
             "the network's weights replace or round what the script has set",
         ),
-        (
-            "attach.constants-differ",
-            "attach.constant-changes",
-            "a buffer or a frozen parameter differs from the founder's, or training changes it",
-        ),
-        (
-            "attach.stale-copy",
-            "attach.optimizer-keeps-weights",
-            "the peers' updates do not reach a copy of the weights",
-        ),
-        (
-            "attach.other-model-trains",
-            "attach.parameters-outside-model",
-            "the script trains weights that the members do not get",
-        ),
+        ("attach.constants-differ", "a buffer or a frozen parameter differs from the founder's"),
+        ("attach.stale-copy", "the peers' updates do not reach a copy of the weights"),
+        ("attach.other-model-trains", "the script trains a second model, which the members do not get"),
         (
             "attach.already-finished",
             "attach.too-few-rounds",
@@ -347,11 +335,7 @@ _BLOCKS: list[str | list[Row]] = [
             "the network cannot judge by the monitored metric, or by a loss",
         ),
         ("attach.schedule-follows-common-model", "a schedule that waits for a plateau sees the last round's model"),
-        (
-            "attach.scaler-unused",
-            "attach.balanced-loss-unused",
-            "the loop ignores `network.scaler`, or the loss from `p2pnode.balance`",
-        ),
+        ("attach.balanced-loss-unused", "the loop ignores the loss from `p2pnode.balance`"),
         (
             "attach.class-shares-unknown",
             "attach.class-counts-limited",

@@ -154,13 +154,12 @@ class AttachSession:
         self._stepped, self.position = True, self.position._replace(global_step=taken)
         if due:
             # The optimizers are checked again, since the script may have added parameter groups.
-            plain = [self.checked(each) for each in optimizers]
+            every = (*optimizers, *self._memories.optimizers)
             with self.model.settled():
-                for check in self._checks:
-                    check.before_round(plain)
+                self._refusing(partial(self._check_round, every))
                 if self._resumed and self.position.round == self._first_round:
                     self._say_what_was_not_resumed()
-                self._heal()
+                self._prepare_exchange()
                 if ends_round:
                     backend.take_rates(self._steps.rates())
                 with self._observed(ends_round=bool(ends_round)), self._memories.moving():
@@ -171,7 +170,15 @@ class AttachSession:
                 self._take_outcome()
         return None
 
-    def _heal(self) -> None:
+    def _check_round(self, optimizers: Sequence[Optimizer]) -> None:
+        plain = list(dict.fromkeys(map(self.checked, optimizers)))
+        for check in self._checks:
+            check.before_round(plain)
+
+    def _prepare_exchange(self) -> None:
+        """Refuses a script that trains more than the members exchange, and heals the state that it keeps itself."""
+        for check in self._checks:
+            self._refusing(check.require_whole_model)
         self._healer.heal(self.position.round)
         self.backend.flaw = self._healer.failure(self.position.round + 1 - self._first_round, self.position.round + 1)
 
@@ -224,7 +231,7 @@ class AttachSession:
                 # A loop that SIGTERM has ended will resume, so the node must not finish the run with empty rounds.
                 self._termination.exit_if_received()
                 self.require_running()
-                self._heal()
+                self._prepare_exchange()
                 with self._memories.moving():
                     self._advance(partial(self.backend.exchange, trains=False))
                 self._take_outcome(last=True)
@@ -343,8 +350,12 @@ class AttachSession:
         """
         self._first_step = False
         if self.scaler is not None and not self.scaler_used:
-            remedy = f"train on {self.model.entry.network}.scaler(features)"
-            self.backend.warn(Finding("attach.scaler-unused", "note", "the loop ignores the common statistics", remedy))
+            raise ConfigError(
+                "the loop has not read the common statistics, by which an export scales the model's inputs",
+                remedy=f"read {self.model.entry.network}.scaler in this process before the first step, and train on "
+                "scaler(features); or create the network without --standardize",
+                code="attach.scaler-unused",
+            )
         for optimizer in optimizers:
             self.checked(optimizer)
         self.model.require_same_parameters()

@@ -110,7 +110,8 @@ def _of_resets(trace):
     """A state may go back by the rounds that the accident may cost, but not further."""
     unfinished = trace.round if trace.error else None  # The steps of a round that an error ends train nothing.
     taken = [step for step in trace.steps if not step.skipped and step.round != unfinished]
-    unused = {BUFFERS} if trace.draw.is_task else set()  # `fit` refuses a buffer that training depends on.
+    # `fit` refuses a buffer that training depends on, and a spectral norm finds its vectors again.
+    unused = {BUFFERS} if trace.draw.is_task or trace.draw.statistics == "spectral norm" else set()
     for step in taken:
         for part in step.fresh - unused if step.round else ():
             yield part, f"{part}: as new in round {step.round}"

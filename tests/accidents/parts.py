@@ -110,7 +110,7 @@ def _middle(draw):
 
 
 def personal(draw):
-    return "head" if draw.statistics == "personal" else None
+    return {"personal": "head", "own buffer": None if draw.is_task else "middle"}.get(draw.statistics)
 
 
 def optimizer_of(draw, model):

@@ -174,7 +174,7 @@ class Trace:
 
 
 def _state(draw, model):
-    own = {PERSONAL: list(model.head.parameters())} if parts.personal(draw) else {}
+    own = {PERSONAL: list(model.head.parameters())} if draw.statistics == "personal" else {}
     return {BUFFERS: list(model.buffers()), **own}
 
 

@@ -87,8 +87,6 @@ def _read(note, trace, found, run):
             # "Unless" makes no claim about a script that resumes, and so it names none of that script's differences.
             named -= {RATE, BATCHES} if "unless" in note.text else set()
             return named, named <= found.keys()
-        case "attach.constant-changes" if trace.start:
-            return _named({BUFFERS: r"changes middle\..* a restart resets"}, note.text), True
         case "attach.schedule-cut-short":  # A plateau's schedule lacks the scores that the site has missed.
             has_ended = trace.steps[-1].batch == twins.batches(trace)[trace.planned - 1]
             return set(), not has_ended or RATE in found or trace.draw.scheduler == "plateau"

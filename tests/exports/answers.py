@@ -56,7 +56,9 @@ def trained(case, folder):
     (home,) = homes_for(models.build(case).train(), folder, rounds=1)
     model, batch = models.build(case).train(), models.batch(models.samples(case, 16))
     optimizer = torch.optim.Adam([each for each in model.parameters() if each.requires_grad], 0.05)
-    with p2pnode.attach(model, optimizer, home.path) as network:
+    moving = [name for part, name in (("moving buffer", "mean"), ("moving teacher", "teacher")) if part in case.parts]
+    personal = [name for name in model.state_dict() if name.rpartition(".")[2] in moving]
+    with p2pnode.attach(model, optimizer, home.path, personal=personal) as network:
         while not network.finished:
             models.loss(model(batch)).backward()
             optimizer.step()

@@ -28,7 +28,7 @@ from p2pnode.training.host_copies import each_on_host
 from p2pnode.training.overlap import NO_OVERLAP, RUNNING, Overlap, Phase, Progress
 from p2pnode.training.parameters.normalisation import load_statistics, running_statistics
 from p2pnode.training.parameters.sharded import pieces
-from p2pnode.training.parameters.tensors import assign
+from p2pnode.training.parameters.tensors import assign, is_dense
 from p2pnode.training.parameters.transfers import Scaling
 
 if TYPE_CHECKING:
@@ -307,8 +307,10 @@ class LoopLearner:
 
     def restore(self, state: dict[str, Tensor]) -> None:
         def take() -> None:
-            own, tensors = state.get("loop", self._own), self._model.own
-            if own.shape != self._own.shape:
+            own, tensors = state.get("loop", self._own), self._kept()
+            if len(own) == sum(each.numel() for each in self._model.own):  # The constants were not yet personal.
+                tensors = self._model.own
+            elif own.shape != self._own.shape:
                 raise ShapeMismatch("the checkpoint has other personal layers or running statistics than the model")
             self._write(state["model"])
             for tensor, values in zip(tensors, own.split_with_sizes([each.numel() for each in tensors]), strict=True):
@@ -317,9 +319,17 @@ class LoopLearner:
 
         self.ask(take)
 
+    def _kept(self) -> list[Tensor]:
+        """Returns what a restart must find again, and no round exchanges: running statistics and personal weights."""
+        model = self._model
+        if model.personal is None or model.shards:  # Of a sharded model, `constants` has only this rank's parts.
+            return model.own
+        personal = (each for name, each in model.constants.items() if model.is_personal(name))
+        return model.own + [each for each in personal if is_dense(each) and each.is_floating_point()]
+
     def _copy_own(self) -> Tensor:
-        """Returns a flat float32 copy of the personal parameters and running statistics, which no round exchanges."""
-        own = each_on_host((piece for tensor in self._model.own for piece in pieces(tensor)), copied=False)
+        """Returns a flat float32 copy of the `_kept` tensors."""
+        own = each_on_host((piece for tensor in self._kept() for piece in pieces(tensor)), copied=False)
         parts = [each.float().flatten() for each in own]
         return torch.cat(parts) if parts else torch.empty(0, device="cpu")
 

@@ -35,5 +35,11 @@ class Check:
         or change.
         """
 
+    def require_whole_model(self) -> None:
+        """Raises `ConfigError` if the script has trained a part that the members would not get.
+
+        It runs before each exchange, so no update of such a script leaves the site.
+        """
+
     def after_round(self) -> None:
         """The model has the network's weights: on entering the block, and after each round."""

@@ -1,15 +1,54 @@
-"""Reports that training changes a buffer or a frozen parameter, which the members do not exchange."""
+"""Refuses training that changes a buffer or a frozen parameter, which the members neither exchange nor certify.
 
-from p2pnode.findings import Finding
+Personal weights may change. So may those that learn nothing from the data: a single integer, which counts or flags, and
+the vectors of a spectral norm, which follow from the layer's weight.
+"""
+
+import json
+import re
+from itertools import accumulate
+
+from p2pnode.errors import ConfigError
 from p2pnode.loop.checks.check import Check
+from p2pnode.training.parameters.weights import plain_name
+
+_OF_SPECTRAL_NORM = re.compile(r".*\bparametrizations\.\w+\.\d+\._[uv]")
 
 
 class ChangedConstants(Check):
-    def after_round(self) -> None:
-        if (name := next((each for each in self.changes.drifting if not self.model.is_personal(each)), None)) is None:
+    def require_whole_model(self) -> None:
+        self.changes.note_constants()
+        if not (drifting := [name for name in self.changes.drifting if not self.model.is_personal(name)]):
             return
-        remedy = "keep it outside the model, or accept that the sites' models differ in it"
-        if name.endswith("running_mean"):
-            remedy = f"call model.train() before {self.model.entry.start}, so that the members pool these statistics"
-        text = f"model: training changes {name}, which the members do not exchange, and a restart resets"
-        self.warn(Finding("attach.constant-changes", "note", text, remedy))
+        constants, entry = self.model.constants, self.model.entry
+        parameters = {plain_name(name): each for name, each in self.model.module.named_parameters()}
+        trained = [
+            name
+            for name in drifting
+            if name in constants and (constants[name].numel() > 1 or constants[name].is_floating_point())
+            if not _OF_SPECTRAL_NORM.fullmatch(name)
+            if not (name.endswith(("_u", "_v")) and f"{name[:-2]}_orig" in parameters)  # the older `spectral_norm`
+        ]
+        if not trained:
+            return
+        self.model.require_same_parameters()  # A cast changes the constants too, and has another remedy.
+        exchanged = set(self.model.exchanged)
+        shared = [name for name, each in parameters.items() if each in exchanged]
+        parts = json.dumps(sorted({_largest_part(name, shared) for name in trained}))
+        remedy = (
+            f"make it a trainable parameter, or leave it unchanged. To keep it at each site, add {parts} to personal= "
+            f"of {entry.name} at all sites"
+        )
+        if trained[0].endswith("running_mean"):
+            remedy = f"call model.train() before {entry.start}, so that the members pool these statistics"
+        raise ConfigError(
+            f"model: training changes {trained[0]}, which the members do not exchange, so their model would lack it",
+            remedy=remedy,
+            code="model.hidden-state",
+        )
+
+
+def _largest_part(name: str, shared: list[str]) -> str:
+    """Returns the outermost layer that holds this weight and none of the `shared` ones, or else the weight's name."""
+    paths = accumulate(name.split("."), "{}.{}".format)
+    return next(path for path in paths if not any(each.startswith(f"{path}.") for each in shared))

@@ -1,4 +1,4 @@
-"""Reports training that bypasses the network, which shows by the end of the first round."""
+"""Refuses or reports training that bypasses the network, which shows by the end of the first round."""
 
 import logging
 from collections.abc import Sequence
@@ -6,11 +6,10 @@ from collections.abc import Sequence
 from torch.optim import Optimizer
 
 from p2pnode.errors import with_remedy
-from p2pnode.findings import Finding
 from p2pnode.loop import balancing
 from p2pnode.loop.checks.check import Check
 from p2pnode.loop.weights.live_model import checksum
-from p2pnode.training.optimizers.memories import unmended_copies
+from p2pnode.training.optimizers.memories import require_no_copies
 from p2pnode.training.parameters.tensors import is_dense
 
 
@@ -21,8 +20,8 @@ class FirstRound(Check):
         if self._done:
             return
         self._done = True
-        for message in (message for each in optimizers for message in unmended_copies(each)):
-            self.warn(Finding.of("attach.optimizer-keeps-weights", "note", message))
+        for optimizer in optimizers:
+            require_no_copies(optimizer, self.model.exchanged)
         for warning in balancing.unused():
             self.warn(warning)
         if self.ranks.numbers(own := checksum(filter(is_dense, self.model.exchanged))) != [own]:

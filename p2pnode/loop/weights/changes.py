@@ -21,7 +21,7 @@ class ChangeDetector:
 
     def __init__(self, model: LiveModel) -> None:
         self._model, self._final, self.outcome = model, Snapshot([], []), 0
-        self._constants = self._checksums(())[1]
+        self._constants = self._checksums()
         self.drifting: dict[str, None] = {}
 
     @property
@@ -31,14 +31,17 @@ class ChangeDetector:
         """
         return checksum(self._model.exchanged) != self.outcome
 
+    def note_constants(self) -> None:
+        """Adds the constants that have changed to `drifting`. The script may have added or removed some."""
+        changed = (name for name, now in self._checksums().items() if now != self._constants.get(name, now))
+        self.drifting |= dict.fromkeys(changed)
+
     def note_outcome(self, *, final: bool) -> None:
-        """Records the checksum of the model, which has just taken a round's outcome, and notes constants that have
-        changed.
+        """Records the checksum of the model, which has just taken a round's outcome.
 
         If this outcome is the `final` one, it also copies all tensors that training changes, for `undo`.
         """
-        self.outcome, constants = self._checksums(self._model.exchanged)
-        self.drifting |= {name: None for name, now in constants.items() if now != self._constants[name]}
+        self.outcome = checksum(self._model.exchanged)
         if final:
             self._final = self._model.snapshot(self._changing())
 
@@ -53,11 +56,10 @@ class ChangeDetector:
                 self._final.restore(self._changing())
         self._final = Snapshot([], []) if last else self._final
 
-    def _checksums(self, tensors: Sequence[Tensor]) -> tuple[int, dict[str, int]]:
-        """Returns the checksum of these tensors, and that of each constant by its name."""
+    def _checksums(self) -> dict[str, int]:
+        """Returns the checksum of each constant by its name."""
         constants = self._model.constants
-        joint, *single = checksums([tensors, *([each] for each in constants.values())])
-        return joint, dict(zip(constants, single, strict=True))
+        return dict(zip(constants, checksums([each] for each in constants.values()), strict=True))
 
     def _changing(self) -> list[Tensor]:
         """Returns all tensors that training changes, including the supposed constants that it was seen to change."""

@@ -4,10 +4,10 @@ An exchange moves the weights between two steps. Averages of past gradients stay
 itself moves the weights. A state becomes false if it assumes that the weights still are where the last step left them.
 
 `MEMORIES` is the one table of this. A subclass has the row of its base. Any other optimizer is left as it is, and
-`unmended_copies` warns if it keeps a copy of the weights.
+`require_no_copies` refuses it if it keeps a copy of the weights.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, optim
 from torch.optim import Optimizer
 
+from p2pnode.errors import ConfigError
 from p2pnode.training.host_copies import each_on_host
 from p2pnode.training.parameters.sharded import local
 from p2pnode.training.parameters.tensors import head, is_dense, leading_rows
@@ -142,32 +143,32 @@ def _have_moved(before: Mapping[Tensor, Tensor]) -> bool:
     return not move <= ROUNDING * weight  # Weights that were NaN have moved too.
 
 
-def unmended_copies(optimizer: Optimizer) -> Iterator[str]:
-    """Yields one warning if the optimizer's state holds a copy of the weights, such as master, slow or averaged
-    weights.
+def require_no_copies(optimizer: Optimizer, exchanged: Iterable[Tensor]) -> None:
+    """Raises `ConfigError` if the optimizer keeps a copy of an exchanged weight, such as a master or a slow weight.
 
     The peers' updates do not reach such a copy, so steps from it undo them. The optimizer must have taken a step
-    already. A quantized state is not compared, since its tensors support few operations. Nor is a state that the node
-    mends after each exchange.
+    already. A quantized state is not compared, since its tensors support few operations. Nor is an entry that
+    `MEMORIES` lists.
     """
-    mended = memory_of(optimizer).false
+    memory, shared = memory_of(optimizer), set(exchanged)
     compared = [
         (name, parameter, kept)
         for parameter, state in optimizer.state.items()
-        if isinstance(parameter, Tensor) and parameter.ndim >= 2 and parameter.numel() >= _COMPARED_MIN
+        if parameter in shared and parameter.ndim >= 2 and parameter.numel() >= _COMPARED_MIN
         for name, kept in (state.items() if isinstance(state, Mapping) else ())
-        if name not in mended and isinstance(kept, Tensor) and kept.shape == parameter.shape
+        if name not in (*memory.true, *memory.false) and isinstance(kept, Tensor) and kept.shape == parameter.shape
         if is_dense(local(parameter)) and is_dense(local(kept))
     ]
     rows = (leading_rows(local(each).detach(), _COMPARED_MAX) for _, *pair in compared for each in pair)
     heads = (head(each, _COMPARED_MAX).float() for each in each_on_host(rows, copied=False))
     for (name, _, _), own, other in zip(compared, heads, heads, strict=False):
         if own.shape == other.shape and own.dist(other) < (own - own.mean()).norm() / 2:
-            yield (
+            raise ConfigError(
                 f"optimizer: {type(optimizer).__name__} keeps a copy of the weights in {name!r}, which the "
-                "peers' updates do not reach. Steps from that copy undo them. Remedy: choose one without"
+                "peers' updates do not reach. Steps from that copy undo them",
+                remedy="choose an optimizer without such a copy, or use this one only for personal layers",
+                code="optimizer.keeps-weights",
             )
-            return
 
 
 class Memories:
@@ -194,6 +195,11 @@ class Memories:
                 mend(optimizer, None)
 
     @property
+    def optimizers(self) -> list[Optimizer]:
+        """Returns the optimizers that have stepped, and that the script still has."""
+        return list(self._followed)
+
+    @property
     def began_afresh(self) -> bool:
         """Returns whether an optimizer that keeps a state has brought none to its first step here."""
         return any(any(optimizer.state.values()) for optimizer in self._fresh)
@@ -208,7 +214,7 @@ class Memories:
                 for each in group["params"]
                 if each in optimizer.state or each.requires_grad
             }
-            for optimizer in list(self._followed)
+            for optimizer in self.optimizers
             if memory_of(optimizer).mend is not None
         }
         yield

@@ -250,7 +250,7 @@ class OwnOptimiser:
                 self._load(self._fresh.read)
                 digest_after(0)
                 self._has_finite_state = not unsound_parameters(self._optimiser)
-                copies = list(memories.unmended_copies(self._optimiser))
+                memories.require_no_copies(self._optimiser, self._model.shared_parameters)
                 self.adopt()
                 self._adopted = SavedState(unpack(self.state(), copied=False)[1], self._folder)
                 stepped = digest_after(1)
@@ -274,8 +274,6 @@ class OwnOptimiser:
                 code="optimizer.not-reproducible",
             )
         self._load(self._fresh.read)
-        for text in copies:
-            self._warn(text)
 
 
 def _own_settings(settings: str) -> str:

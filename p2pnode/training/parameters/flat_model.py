@@ -36,6 +36,7 @@ class FlatModel:
         vector: The contiguous (d,) float32 vector of all trainable parameters. The exchanged parameters come first, in
             the module's order. The personal parameters, which stay at this site, follow.
         gradient: The contiguous (d,) float32 vector of their gradients, in the same order.
+        shared_parameters: The parameters that the nodes exchange.
         exchanged, personal: The two parts of `vector`, as views that share its memory.
         named: The trainable parameters by name, in the order of `vector`.
         norm_layers: The layers whose running statistics change in training, such as BatchNorm.
@@ -60,7 +61,7 @@ class FlatModel:
         self.norm_layers = list(norm_layers(module).values())
         self.kept_in_evaluation = kept_in_evaluation(module)
         exchanged = exchanged_parameters(module, personal)
-        self.named = exchanged | trainable_parameters(module)
+        self.named, self.shared_parameters = exchanged | trainable_parameters(module), list(exchanged.values())
         self._parameters = list(self.named.values())
         if vector is None:
             vector = torch.cat([parameter.detach().reshape(-1).float() for parameter in self._parameters])
@@ -323,7 +324,7 @@ def exchanged_parameters(module: nn.Module, personal: str | None) -> dict[str, n
             `p2pnode.training.parameters.personal`. With None, all trainable parameters are exchanged.
 
     Raises:
-        ConfigError: The personal part holds nothing that trains, or it holds all trainable parameters, or one of its
+        ConfigError: The personal part holds no weight, or it holds all trainable parameters, or one of its
             parameters is tied to an exchanged one.
         TrainingError: The module has no trainable parameter, or one that nodes cannot exchange.
     """
@@ -336,10 +337,9 @@ def exchanged_parameters(module: nn.Module, personal: str | None) -> dict[str, n
     for name, parameter in module.named_parameters(remove_duplicate=False):
         if parameter.requires_grad:
             (within if is_personal(name, personal) else elsewhere).add(parameter)
-    statistics = any(is_personal(name, personal) for name, _ in module.named_buffers())
-    if not (within or statistics) or not elsewhere:
+    if not elsewhere:
         raise ConfigError(
-            f"personal = {personal!r}: {'none' if elsewhere else 'all'} of the trainable parameters are in it",
+            f"personal = {personal!r}: all of the trainable parameters are in it",
             remedy=f"name a part of the model, such as {next(reversed(trainable)).rpartition('.')[0] or 'head'}",
             code="personal.none-or-all",
         )

@@ -69,6 +69,10 @@ class Unlucky(Loop):
     def __init__(self, layer=nn.Identity, bad=(), factor=math.nan, optimizer=torch.optim.Adam):
         super().__init__(nn.Sequential(nn.Linear(4, 8), layer(), nn.Linear(8, 1)))
         self.optimizer, self._bad, self._factor, self._taken = optimizer(self.model.parameters()), bad, factor, 0
+        self.personal = {Centred: "1", Peak: "1", Taught: "1.teacher"}.get(layer)
+
+    def attach(self, home, **options):
+        return super().attach(home, **{"personal": self.personal} | options)
 
     def loss(self):
         x = torch.randn(16, 4, generator=self._generator) * (self._factor if self._taken in self._bad else 1)
@@ -85,7 +89,7 @@ class Unlucky(Loop):
 @pytest.mark.parametrize("recipe", RECIPES)
 @pytest.mark.parametrize(("layer", "bad"), [*zip(LAYERS, (11, 0, 9, 8), strict=True)])
 def test_one_bad_batch_costs_one_round(tmp_path, recipe, layer, bad):
-    loop, personal = Unlucky(LAYERS[layer], [bad]), "1" if layer == "personal" else None
+    loop, personal = Unlucky(LAYERS[layer], [bad]), "1" if layer in ("personal", "own buffer") else None
     [home] = homes_for(loop.model, tmp_path, rounds=8, personal=personal, **RECIPES[recipe])
     assert loop.run(home, personal=personal).result.discarded == 1
     assert loop.is_sound
@@ -117,7 +121,7 @@ def test_sound_script_is_left_alone(tmp_path):
 
 def test_teacher_heals_after_an_accident_in_the_first_round(tmp_path):
     loop = Unlucky(Taught, [1])
-    assert loop.run(homes_for(loop.model, tmp_path, rounds=8, **EXACT)[0]).result.discarded == 2
+    assert loop.run(homes_for(loop.model, tmp_path, rounds=8, **EXACT)[0]).result.discarded == 1
     assert loop.is_sound
 
 
@@ -227,6 +231,7 @@ def test_buffer_heals_if_the_scaler_shows_the_damage_only_in_the_next_round(tmp_
 def test_mask_stays_if_the_scaler_backs_off_soon_after_it_was_set(tmp_path):
     loop, calls = Unlucky(), iter(range(100))
     loop.model.register_buffer("mask", torch.zeros(2))
+    loop.personal = "mask"
 
     def overflow(gradient):
         if (call := next(calls)) == 13:

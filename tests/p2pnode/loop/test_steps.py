@@ -1,4 +1,5 @@
 import asyncio
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
@@ -49,12 +50,17 @@ def test_compiled_step_does_not_trace_the_node(loop):
     assert traced == [False]
 
 
-def test_optimizer_with_its_own_weights_is_reported(loop, home):
-    loop.optimizer = SlowWeights(loop.model.parameters())
-    loop.run(home)
-    [text] = warnings_of(home)
-    assert codes_of(home) == ["attach.optimizer-keeps-weights"]
-    assert "SlowWeights keeps a copy of the weights in 'slow'" in text
+@pytest.mark.parametrize("personal", [None, "0"])
+def test_any_optimizer_that_keeps_a_copy_of_exchanged_weights_is_refused(tmp_path, loop, personal):
+    [home], slow = homes_for(loop.model, tmp_path / "own", personal=personal), SlowWeights(loop.model[0].parameters())
+    loop.optimizer = torch.optim.SGD(loop.model[2].parameters())
+    refusal = raises("optimizer.keeps-weights", match="SlowWeights keeps a copy of the weights in 'slow'")
+    with nullcontext() if personal else refusal, loop.attach(home, personal=personal):
+        for _ in range(12):
+            loop.loss().backward()
+            slow.step()
+            loop.optimizer.step()
+            loop.model.zero_grad()
 
 
 class BareMomentum(torch.optim.SGD):

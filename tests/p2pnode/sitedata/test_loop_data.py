@@ -44,6 +44,16 @@ def test_loops_get_the_common_statistics_also_after_a_restart(init):
     assert train(homes[0], raw, Y)[1] == scaler
 
 
+def test_loop_that_ignores_the_common_statistics_is_refused(init):
+    def ignore(home):
+        sgd = torch.optim.SGD((model := MODEL()).parameters())
+        with raises("attach.scaler-unused"), p2pnode.attach(model, sgd, home.path, data=X):
+            sgd.step()
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(ignore, init("--standardize", "--steps=5")))
+
+
 def test_loop_whose_data_do_not_fit_is_refused(init):
     home, _ = init("--columns=a,b,c", "--recipe=consensus")
     for data, code, named in (

@@ -129,7 +129,6 @@ class Lit(LightningModule):
         ({}, id, []),
         ({"optimiser": lambda module: torch.optim.AdamW(module.parameters())}, id, []),
         ({"optimiser": lambda module: torch.optim.ASGD(module.parameters())}, id, []),
-        ({"optimiser": lambda module: SlowWeights(module.parameters())}, id, ["copy of the weights"]),
         ({"data": Mixing(DATA)}, id, ["Mixing.__iter__"]),
         ({"factory": lambda: Lit(4, 2)}, id, ["not training_step", "optimizer=Lit.configure_optimizers"]),
         ({"factory": lambda: net().double(), "data": (X.double(), Y)}, id, ["float64"]),
@@ -144,6 +143,11 @@ def test_what_has_no_effect_is_reported_once(parts, change, texts):
     change(trainer.module)
     advance(trainer, [1, 2])
     assert all(text in notice for text, notice in zip(texts, told, strict=True))
+
+
+def test_optimizer_that_keeps_a_copy_of_the_weights_is_refused():
+    with raises("optimizer.keeps-weights"):
+        a_trainer(optimiser=lambda module: SlowWeights(module.parameters()))
 
 
 def test_wrappers_and_autocast_around_fit_are_reported():

@@ -40,16 +40,16 @@ def test_sites_end_with_common_statistics_in_any_default_dtype(tmp_path, dtype):
     assert codes_of(homes[0]) == ["attach.rounded-to-float32"] * (dtype == torch.float64)
 
 
-def test_changing_buffers_are_reported_at_once_and_end_as_certified(tmp_path):
+def test_statistics_that_begin_to_change_inside_the_block_are_refused(tmp_path):
     (model := normalised())[1].eval()
     loop, home = alone(model, tmp_path)
-    with loop.attach(home):
+
+    def train():
         loop.model.train()
         loop.train(4)
-        assert codes_of(home)[0] == "attach.constant-changes"
-        assert "model.train() before attach" in warnings_of(home)[0]
-        loop.train(12)
-    assert_final(loop, home)
+
+    with raises("model.hidden-state", match=r"model.train\(\) before attach"), loop.attach(home):
+        train()
 
 
 @pytest.mark.parametrize("keep", [setattr, nn.Module.register_buffer])

@@ -10,7 +10,7 @@ from torch import nn, optim
 import p2pnode
 from benchmarks.quality.optimizers import OPTIMIZERS, Fitted, Script, network, samples
 from p2pnode.config.recipe import Recipe
-from p2pnode.training.optimizers.memories import MEMORIES, Memories, memory_of, unmended_copies
+from p2pnode.training.optimizers.memories import MEMORIES, Memories, memory_of, require_no_copies
 from p2pnode.training.overlap import Overlap
 from tests.loops import EXACT, homes_for, results, started, vector
 
@@ -94,7 +94,7 @@ def test_average_of_asgd_is_that_of_the_exchanged_models(kind):
         site.adopt(models[-1])
     average = torch.cat([state["ax"].flatten() for state in optimizer_of(site).state.values()])
     torch.testing.assert_close(average, torch.stack(models[6:]).mean(0))
-    assert not list(unmended_copies(optimizer_of(site)))
+    require_no_copies(optimizer_of(site), optimizer_of(site).state)
 
 
 @pytest.mark.parametrize("kind", [Script, Fitted])

@@ -118,9 +118,9 @@ def test_loops_certify_the_frozen_base_that_their_files_leave_out(tmp_path):
 @pytest.mark.long
 def test_personal_layers_and_buffers_that_a_loop_changes_are_named_as_uncovered(tmp_path):
     model = normed()
-    model.register_buffer("seen", torch.zeros(()))
+    model.register_buffer("seen", torch.tensor(0))
     model.register_buffer("constant", torch.ones(()))
-    model.register_forward_pre_hook(lambda net, inputs: (net.seen.add_(inputs[0].sum()), inputs)[1])
+    model.register_forward_pre_hook(lambda net, inputs: (net.seen.add_((inputs[0] > 0).sum()), inputs)[1])
     homes = homes_for(model, tmp_path, 2, personal="1")
     one, other = loops = [Loop(model, seed) for seed in range(2)]
     results(started(loop.run, home, personal="1") for loop, home in zip(loops, homes, strict=True))
@@ -134,7 +134,7 @@ def test_personal_layers_and_buffers_that_a_loop_changes_are_named_as_uncovered(
 @pytest.mark.long
 def test_site_whose_buffer_was_outvoted_does_not_call_its_model_certified(tmp_path):
     model = nn.Linear(4, 1)
-    model.register_buffer("seen", torch.zeros(()))
+    model.register_buffer("seen", torch.tensor(0))
     homes, loops = homes_for(model, tmp_path, 4, 1, rounds=1), [Loop(model, seed) for seed in range(4)]
     loops[0].model.register_forward_pre_hook(lambda net, inputs: (net.seen.add_(1), inputs)[1])
     outvoted, *others = [started(loop.run, home) for loop, home in zip(loops, homes, strict=True)]
@@ -147,7 +147,7 @@ def test_site_whose_buffer_was_outvoted_does_not_call_its_model_certified(tmp_pa
 @pytest.mark.long
 def test_counter_is_not_signed_although_most_sites_agree_on_it(tmp_path):
     model = nn.Linear(4, 1)
-    model.register_buffer("steps", torch.zeros(()))
+    model.register_buffer("steps", torch.tensor(0))
     model.register_buffer("constant", torch.ones(()))
     homes = homes_for(model, tmp_path, 4, 1, rounds=1, local_steps=1)
     loops = [Loop(model, seed) for seed in range(4)]
