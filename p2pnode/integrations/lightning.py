@@ -7,11 +7,13 @@ from collections.abc import Mapping, Sized
 from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
+from itertools import islice
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch.utils.data import DataLoader
 
 import p2pnode
 from p2pnode.errors import with_remedy
@@ -225,8 +227,14 @@ def _interval(trainer: Trainer) -> int:
 
 
 def _measured(trainer: Trainer) -> dict[str, Any]:
-    metrics, data = _named(_validated(trainer), "val"), getattr(trainer.val_dataloaders, "dataset", None)
-    return {**metrics, "samples": len(data)} if isinstance(data, Sized) else metrics
+    metrics, loader = _named(_validated(trainer), "val"), trainer.val_dataloaders
+    if not isinstance(loader, DataLoader) or not isinstance(loader.dataset, Sized):
+        return metrics
+    # A sampler may draw a part of the data set, and `limit_val_batches` may end the validation early.
+    indices = ([each] for each in loader.sampler) if loader.batch_sampler is None else loader.batch_sampler
+    batches = islice(indices, int(trainer.num_val_batches[0]))
+    drawn = sum(map(len, batches)) * getattr(loader.sampler, "num_replicas", 1)
+    return {**metrics, "samples": min(drawn, len(loader.dataset))}
 
 
 def _validated(trainer: Any) -> dict[str, Any]:

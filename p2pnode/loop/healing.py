@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 from torch.amp import GradScaler
-from torch.optim import Adagrad, Optimizer
+from torch.optim import SGD, Adagrad, Optimizer
 
 from p2pnode.errors import with_remedy
 from p2pnode.findings import Finding
@@ -248,11 +248,12 @@ class Healer:
 def _start_afresh(optimizer: Optimizer, parameter: Tensor, first: Mapping[str, Any] | None) -> None:
     """Gives a parameter the `first` state that the optimizer's constructor has made, or else deletes its state.
 
-    Most optimizers make a missing state in their next step. The Adagrad of an older torch does not, and a CUDA graph
-    goes on writing to the tensors that it has captured. These get zeros.
+    Most optimizers make a missing state in their next step. The Adagrad of an older torch does not, and a fused SGD
+    only if all states are missing. A CUDA graph goes on writing to the tensors that it has captured. These get zeros.
     """
     state = optimizer.state[parameter]
-    if first is None and (isinstance(optimizer, Adagrad) or optimizer.defaults.get("capturable")):
+    is_fused_sgd = isinstance(optimizer, SGD) and any(group.get("fused") for group in optimizer.param_groups)
+    if first is None and (is_fused_sgd or isinstance(optimizer, Adagrad) or optimizer.defaults.get("capturable")):
         first = {name: float(name == "mu_product") for name in state}  # Only NAdam has a product.
     if first is None:
         del optimizer.state[parameter]

@@ -120,11 +120,13 @@ class Steps:
         return [(float(rate), float(initial)) for groups in noted for rate, initial in groups]
 
     def _note_rates(self, optimizer: Optimizer) -> None:
-        # A rate may be a tensor on a GPU, so it is not read yet.
+        # A rate may be a tensor on a GPU, so it is not read yet. It is copied, since a scheduler overwrites it.
         default = getattr(optimizer, "defaults", {}).get("lr")
         pairs = ((group.get("lr"), group.get("initial_lr", default)) for group in optimizer.param_groups)
         self._rates[optimizer] = [
-            (rate, initial) for rate, initial in pairs if all(isinstance(one, Real | Tensor) for one in (rate, initial))
+            (rate.clone() if isinstance(rate, Tensor) else rate, initial)
+            for rate, initial in pairs
+            if all(isinstance(one, Real | Tensor) for one in (rate, initial))
         ]
 
     def before_step(self, optimizer: Optimizer) -> None:

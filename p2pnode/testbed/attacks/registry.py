@@ -278,7 +278,8 @@ PARAMETERS: dict[str, Parameter] = {
     "just-in-time": Parameter("the share of the patience for which it waits", 0.9, most=1),
 }
 """Defaults: `alie`, `ipm` and `random` as in the published code of ByzantineMomentum, ByzFL and MoNNA; `dissensus` as
-in ClippedGossip's. ByzFL and MoNNA add the deviations of `alie`, which is `alie=-1.5` here."""
+in ClippedGossip's. ByzFL and MoNNA add the deviations of `alie`. ByzFL also takes the sample's deviation where we take
+the population's, so with h honest vectors its attack is `alie=z` with z = −1.5·√(h/(h−1))."""
 
 STRONGEST_OF = ("alie=search", "ipm=search", "sign-flip", "anti-elimination")
 """Default candidates of `strongest`."""

@@ -24,7 +24,10 @@ from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.aiming.insider import Insider
 
 ALIE_Z = 1.5
-"""Standard deviations of a-little-is-enough, as in the published code of ByzantineMomentum and ByzFL."""
+"""Standard deviations of a-little-is-enough, as many as in the published code of ByzantineMomentum and ByzFL.
+
+Ours are those of the population. ByzFL's are those of a sample, and so √(h/(h−1)) times as long for h honest vectors.
+"""
 
 MIMIC_WARM_UP, MIMIC_RUN = 100, 600
 """In MoNNA's published code, mimic chooses after 100 of 600 steps. In a shorter run it waits the same share."""

@@ -3,6 +3,7 @@
 It accepts both p2pnode's own forms and those of Lightning's `configure_optimizers`.
 """
 
+import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -166,6 +167,12 @@ def _schedule(given: object, optimizer: Optimizer, interval: str, epoch: int) ->
             remedy="make both in your function, and return (optimizer, schedule)",
             code="optimizer.foreign-schedule",
         )
+    if not isinstance(scheduler, ReduceLROnPlateau) and (needed := _required_arguments(scheduler)):
+        raise ConfigError(
+            f"optimiser: the step() of {type(scheduler).__name__} needs the argument {needed[0]!r}",
+            remedy="choose ReduceLROnPlateau or a schedule whose step() needs no argument, or use p2pnode.attach",
+            code="optimizer.schedule-needs-argument",
+        )
     if interval not in ("step", "epoch") or not isinstance(frequency, int) or frequency < 1:
         raise ConfigError(
             f"optimiser: interval = {interval!r}, frequency = {frequency!r}",
@@ -174,6 +181,11 @@ def _schedule(given: object, optimizer: Optimizer, interval: str, epoch: int) ->
         )
     epochs = frequency if interval == "epoch" else 0
     return Schedule(scheduler, frequency, settings.get("monitor") or "", epochs).with_epoch(epoch)
+
+
+def _required_arguments(scheduler: object) -> list[str]:
+    arguments = inspect.signature(getattr(scheduler, "step", lambda: None)).parameters.values()
+    return [one.name for one in arguments if one.default is one.empty and one.kind is one.POSITIONAL_OR_KEYWORD]
 
 
 def parts_of(scheduler: Any) -> Iterator[Any]:  # noqa: ANN401

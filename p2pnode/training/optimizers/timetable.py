@@ -25,6 +25,9 @@ from p2pnode.training.optimizers.schedules import Course, Schedule
 SURVEYED_AT_START, SURVEYED_IN_A_STEP = 20_000, 100
 """A survey takes at most so many advances of the schedules at its start, and in each later local step."""
 
+_ROUNDING = 1e-12
+"""A schedule that ends at a rate of zero may miss it by this much."""
+
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 """A replay of the schedules resets these entries of a parameter group. Others may be the optimizer's state."""
 
@@ -241,6 +244,8 @@ class Timetable:
             with self._elsewhere(survey.position):
                 for due in islice(schedules.due_steps(timed, course.number, self._steps - 1), advances):
                     self._walk(timed, due - 1, due)
+                    if (lowest := min(self._rates())) < -_ROUNDING:
+                        raise self._too_short(timed[0], f"its lr is {lowest:.3g} in step {due}")
                     course.note(due, self._rate())
                 survey.position = self._position()
         except ConfigError:
@@ -265,7 +270,10 @@ class Timetable:
         )
 
     def _rate(self) -> float:
-        return max(float(group.get("lr") or 0) for group in self._optimiser.param_groups)
+        return max(self._rates())
+
+    def _rates(self) -> list[float]:
+        return [float(group.get("lr") or 0) for group in self._optimiser.param_groups]
 
     @contextmanager
     def _elsewhere(self, position: SavedState) -> Iterator[None]:

@@ -29,6 +29,34 @@ def imported_without(monkeypatch, *hidden):
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(("limit", "sampler", "scored"), [(None, None, 40), (2, None, 16), (None, range(11), 11)])
+def test_score_weighs_as_much_as_the_samples_that_the_validation_has_seen(tmp_path, limit, sampler, scored):
+    import lightning
+
+    from p2pnode.integrations.lightning import P2PNodeCallback
+
+    class Validated(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layers = a_model()
+
+        def training_step(self, x):
+            return self.layers(x).square().mean()
+
+        def validation_step(self, x):
+            self.log("val_loss", self.training_step(x))
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters())
+
+    callback, x = P2PNodeCallback(homes_for(module := Validated(), tmp_path, rounds=1)[0].path), torch.randn(40, 4)
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "accelerator": "cpu"}
+    trainer = lightning.Trainer(callbacks=callback, max_epochs=1, limit_val_batches=limit, **quiet)
+    trainer.fit(module, DataLoader(x, 10), DataLoader(x, 8, sampler=sampler))
+    assert callback.network.result.scores["final"]["own"]["samples"] == scored
+
+
+@pytest.mark.filterwarnings("ignore")
 def test_parameters_outside_the_module_are_refused_with_a_remedy_that_works(tmp_path):
     import lightning
 

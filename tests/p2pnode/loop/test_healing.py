@@ -110,6 +110,13 @@ def test_overflow_of_a_second_moment_freezes_no_weight(tmp_path, name):
     assert [int(loop.optimizer.state[each]["step"]) for each in loop.model.parameters()] == [8, 16, 16, 16]
 
 
+def test_fused_sgd_goes_on_after_nan_in_one_layer(tmp_path):
+    loop, calls = Unlucky(optimizer=lambda each: torch.optim.SGD(each, 0.01, 0.9, fused=True)), iter(range(100))
+    loop.model[0].bias.register_hook(lambda gradient: gradient * (math.nan if next(calls) == 7 else 1))
+    assert loop.run(homes_for(loop.model, tmp_path, rounds=4, **EXACT)[0]).result.discarded == 1
+    assert loop.is_sound
+
+
 def test_sound_script_is_left_alone(tmp_path):
     loop = Unlucky(Centred)
     loop.optimizer.param_groups[0]["limit"] = math.inf

@@ -22,6 +22,15 @@ def following(loop, optimizer, count):
     return hooks.on_optimizers(Steps(loop.model, lambda: optimizer, list, count, id, None, None, Mock(), Mock()))
 
 
+def test_rate_of_a_step_is_noted_although_the_scheduler_overwrites_its_tensor(loop):
+    loop.optimizer = torch.optim.SGD(loop.model.parameters(), torch.tensor(0.5))
+    schedule = torch.optim.lr_scheduler.ExponentialLR(loop.optimizer, 0.5)
+    with hooks.on_optimizers(steps := Steps(loop.model, None, list, id, id, None, None, Mock(), Mock())):
+        loop.train()
+        schedule.step()
+    assert steps.rates() == [(0.5, 0.5)]
+
+
 def test_attach_without_a_block_is_refused_and_can_be_corrected(loop, home):
     network = loop.attach(home)
     for use in (loop.train, lambda: network.finished):

@@ -46,7 +46,7 @@ def test_loops_get_the_common_statistics_also_after_a_restart(init):
 
 def test_loop_that_ignores_the_common_statistics_is_refused(init):
     def ignore(home):
-        sgd = torch.optim.SGD((model := MODEL()).parameters())
+        sgd = torch.optim.SGD((model := net()).parameters())
         with raises("attach.scaler-unused"), p2pnode.attach(model, sgd, home.path, data=X):
             sgd.step()
 

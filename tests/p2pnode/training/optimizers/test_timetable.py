@@ -142,6 +142,28 @@ def test_survey_of_a_long_run_warns_early_and_changes_no_rate(short_survey):
     assert "vanishes for 50 of them" in site.notes("vanishes")[0]
 
 
+def test_schedule_that_would_turn_the_rate_negative_is_refused():
+    def cycle(epochs):
+        return lambda adam: {
+            "scheduler": OneCycleLR(adam, 0.1, epochs, anneal_strategy="linear"),
+            "interval": "step",
+            "frequency": 6,
+        }
+
+    Site(cycle(10))
+    with raises("optimizer.trial-failed", match="its lr is -0.0.* fit it to 10 advances"):
+        Site(cycle(9))
+
+
+def test_other_schedule_that_needs_a_metric_is_refused_for_that():
+    class Greedy(ExponentialLR):
+        def _initial_step(self): ...
+        def step(self, metrics): ...
+
+    with raises("optimizer.schedule-needs-argument", match="Greedy needs the argument 'metrics'"):
+        Site(Greedy, 0.5)
+
+
 def test_schedule_that_ends_too_soon_is_refused_long_before_its_end(short_survey):
     with raises("optimizer.trial-failed", match="OneCycleLR .* 60 .* 40"):
         Site(SCHEDULES["one cycle"], 40)
