@@ -24,6 +24,7 @@ from p2pnode.node.task_code import needs_code
 from p2pnode.outputs.export import ModelJson, OnnxExportJson
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.system.files import exists
+from p2pnode.system.overwriting import is_export, require_replaceable
 from p2pnode.training.parameters import weights
 
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> OnnxExportJ
             model cannot be converted.
     """
     _require_libraries()
+    require_replaceable(out, is_export)
     from p2pnode.export import onnx_file
 
     if source is None and (task := _task_without_code(home)) is not None:

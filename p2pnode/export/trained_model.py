@@ -41,6 +41,7 @@ from p2pnode.storage.homes.run_files import network_of, step_of
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import exists, following_umask, is_file
 from p2pnode.system.json_text import finite
+from p2pnode.system.overwriting import is_export, require_replaceable
 from p2pnode.training.devices import resolve_devices
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.parameters import weights
@@ -192,6 +193,7 @@ def export_from_home(
     Raises:
         ConfigError, P2PNodeError: as in `load_from_home`; or if no folder can hold the model.
     """
+    require_replaceable(out, is_export)
     with following_umask(out, beside(out)):
         return _export_run(of_one_run(home), out, source, folder=folder, compact=compact)
 
@@ -399,6 +401,10 @@ def _write_folder(
             remedy="name a file, such as model.safetensors",
             code="export.folder-unsupported",
         )
+    # A configuration counts as this command's only beside the weights that it has written.
+    file = out / ("adapter_model.safetensors" if description.is_adapter else "model.safetensors")
+    for path in (file, *(out / f"{name}.json" for name in description.configs)):
+        require_replaceable(path, lambda _: is_export(file))
     pretrained.write_folder(out, with_changed(description, tensors, start), tensors, for_folder(tensors, metadata))
 
 

@@ -49,8 +49,9 @@ def replace_file(path: Path, write: Callable[[int], None], *, durable: bool = Tr
     Raises:
         DiskError: if the file cannot be written.
     """
-    temporary = path.with_name(path.name + UNFINISHED)
     is_private = not any(map(path.is_relative_to, _REQUESTED.get()))
+    # A requested file lies among the user's own, of which one may well end with the plain suffix.
+    temporary = path.with_name(path.name + ("" if is_private else ".p2pnode") + UNFINISHED)
     with disk_errors(path):
         # A killed process may have left the temporary file with another mode, which opening does not change.
         if not is_private:

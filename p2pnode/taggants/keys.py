@@ -17,6 +17,7 @@ from torch import Tensor
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.records import is_for_matching
 from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.overwriting import require_replaceable
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.tensors import is_dense
 
@@ -131,6 +132,7 @@ class Keys:
 
     def write(self, path: Path) -> str:
         """Write them to a safetensors file that only its owner can read, and return its `commitment`."""
+        require_replaceable(path, self.read)
         content = save(self._tensors())
         replace_file(path, lambda fd: write_all(fd, content))
         return blake3.blake3(content).hexdigest()

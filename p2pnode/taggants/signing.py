@@ -6,12 +6,13 @@ from pathlib import Path
 from typing import TypedDict
 
 import torch
-from safetensors.torch import save
+from safetensors.torch import load_file, save
 from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pnode.errors import ConfigError
 from p2pnode.system.files import exists, following_umask, replace_file, write_all
+from p2pnode.system.overwriting import require_replaceable
 from p2pnode.taggants import matching, surrogate
 from p2pnode.taggants.depth import levels_of, rounded
 from p2pnode.taggants.keys import Keys, Method, class_labels, make_keys, method_for
@@ -149,6 +150,7 @@ def sign_task(
         )
     task = load_task(text, data_dir)
     features, labels = task.train.take(torch.arange(len(task.train), device="cpu"))
+    require_replaceable(out, lambda file: _is_signed_copy(load_file(file), features, labels), "--out")
     chosen, note = method or method_for(features), None
     if method is None and chosen == "matching" and (reason := matching.obstacle(task.factory(), features)):
         chosen, note = "pattern", f"signed by the weaker method pattern: matching needs second derivatives ({reason})"
@@ -195,3 +197,8 @@ def _scores(module: nn.Module, features: Tensor, classes: int) -> Tensor:
             code="taggants.no-class-scores",
         )
     return scores
+
+
+def _is_signed_copy(stored: dict[str, Tensor], features: Tensor, labels: Tensor) -> bool:
+    """Signed data bear no mark. So only their labels tell them from other data, and their features from the source."""
+    return len(stored) == 2 and stored["labels"].equal(labels) and not stored["features"].equal(features)

@@ -8,6 +8,7 @@ from safetensors.torch import load_file
 
 import p2pnode
 from p2pnode.export.set_files import model_without, weights_in
+from p2pnode.export.trained_model import export_from_home
 from p2pnode.node.final_weights import pretrained
 from p2pnode.node.rounds.certified import folder_metadata
 from p2pnode.training.parameters import weights
@@ -126,3 +127,16 @@ def test_predict_refuses_another_base_of_an_adapter(adapters):
 def test_graph_of_a_packed_recurrent_network_with_an_adapter_answers_at_any_size(tmp_path):
     case = Case(0, "recurrent", ("two layers", "both ways", "packed", "tied"), "lora")
     assert answers.outcomes(case, tmp_path, ["onnx"]) == {"onnx": answers.SAME}
+
+
+def test_folder_replaces_only_the_files_of_an_earlier_export(tmp_path):
+    home, _ = answers.trained(Case(0, "gpt", ()), tmp_path / "net")
+    (out := tmp_path / "out").mkdir()
+    for name in ("config.json", "model.safetensors"):
+        (out / name).write_text("mine")
+        with raises("file.exists", match=name):
+            export_from_home(home, out, folder=True)
+        assert (out / name).read_text() == "mine"
+        (out / name).unlink()
+    (out / "tokenizer.json").write_text("mine")
+    assert export_from_home(home, out, folder=True) == export_from_home(home, out, folder=True)

@@ -33,6 +33,7 @@ from p2pnode.node.membership.network_creation import (
 )
 from p2pnode.system.files import exists
 from p2pnode.system.network_name import network_name
+from p2pnode.system.overwriting import require_replaceable, safetensors_header
 
 _LOCAL = "127.0.0.1:7000"
 
@@ -128,6 +129,7 @@ def new(
     genesis = genesis_from_cards(cards, drafted.values)
     try:
         if drafted.spec is not None:
+            require_replaceable(out.with_name(START), safetensors_header)
             with out.with_name(START).open("wb") as file:
                 file.writelines(drafted.spec.start)
         genesis.save(out)

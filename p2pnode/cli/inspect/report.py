@@ -62,6 +62,7 @@ from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
+from p2pnode.system.overwriting import head, require_replaceable
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.results import FILE, Record, records_in
 from p2pnode.testbed.experiments.summary import Spread, metric_in
@@ -176,6 +177,8 @@ def make(
         refuse_choice(folder, run, step)
     data, found = _load(folder, home)
     html = _page(data, found)
+    if out is not None:
+        require_replaceable(out, lambda file: b": p2pnode report</title>" in head(file), "--out")
     out = out or home.result.with_name(home.report.name)
     if csv is not None:
         if csv.resolve() == out.resolve():

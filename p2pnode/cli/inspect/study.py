@@ -3,6 +3,7 @@
 A run on tables without a record has no groups, and one note. Any other run has no table.
 """
 
+from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
@@ -21,6 +22,7 @@ from p2pnode.sitedata.study_table import Gap, Group
 from p2pnode.sitedata.wording import listed
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
+from p2pnode.system import overwriting
 from p2pnode.system.json_text import finite
 
 SOURCES = {
@@ -216,11 +218,11 @@ def save_csv(head: Sequence[str], lines: Iterable[Sequence[object]], file: Path)
     """
     from p2pnode.sitedata.tables.predictions import write_rows  # it loads Arrow
 
+    start = ",".join(head[: len(_CSV_HEAD)]).encode()
+    overwriting.require_replaceable(
+        file, lambda one: overwriting.head(one).removeprefix(BOM_UTF8).startswith(start), "--csv"
+    )
     try:
-        if _has_other_content(file, head):
-            raise ConfigError(
-                f"--csv {file}: this would overwrite another kind of file", remedy="name a new file", code="file.exists"
-            )
         with file.open("w", encoding="utf-8-sig", newline="") as opened:  # Excel needs the mark
             write_rows([head, *lines], opened)
     except OSError as error:
@@ -228,12 +230,3 @@ def save_csv(head: Sequence[str], lines: Iterable[Sequence[object]], file: Path)
             f"--csv {file}: {error.strerror}", remedy="choose another file", code="file.not-writable"
         ) from error
     warn_of_suffix(file, "CSV", (".csv", ".txt"), "; a spreadsheet opens that")
-
-
-def _has_other_content(file: Path, head: Sequence[str]) -> bool:
-    """The option is easily mistaken for an input, and must not destroy a site's table."""
-    if not file.is_file() or not file.stat().st_size:
-        return False
-    start = ",".join(head[: len(_CSV_HEAD)]).encode("utf-8-sig")
-    with file.open("rb") as opened:
-        return opened.read(len(start)) != start

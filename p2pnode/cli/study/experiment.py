@@ -76,6 +76,8 @@ def experiment(
             )
     folder = out or Path("runs") / (f"{planned.name}-{engine}" if engine in ("server", "testnet") else planned.name)
     with Store(folder) as store:
+        if not store.records:
+            plot.require_no_other_pictures(folder)
         run = partial(_run_trials, engine=engine, workers=workers, quiet=as_json)
         planned, found = _with_worst_attacks(planned, store, run)
         run(planned, store)

@@ -1,7 +1,5 @@
 """Detects how a script has changed its model since the last round, and undoes changes after the network's end."""
 
-from collections.abc import Sequence
-
 from torch import Tensor
 
 from p2pnode.loop.weights.live_model import LiveModel, checksum, checksums

@@ -21,6 +21,7 @@ from p2pnode.node.admission import admit
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.files import exists, sync
+from p2pnode.system.overwriting import require_replaceable
 
 NO_PORT = "127.0.0.1:0"
 """`listen` of a member that is reached only through relays."""
@@ -198,6 +199,8 @@ def create_network(
 
 
 def _write_home(home: Home, identity: NodeKey, card: Member, config: str, passphrase: bytes | None = None) -> None:
+    for file in () if exists(home.key) else (home.certificate, home.member_card, home.config):
+        require_replaceable(file, lambda _: False)  # A home's own files come after its key.
     identity.save(home.key, passphrase)
     DurableSigner.begin(identity, home.journal)
     home.certificate.write_text(card.certificate, encoding="utf-8")

@@ -23,6 +23,7 @@ from p2pnode.sitedata.tables.reading.values import DecimalMark, Values
 from p2pnode.sitedata.tables.rows import SCALED_MAX, matrix, open_table, target_of
 from p2pnode.sitedata.tables.schema.listed_columns import whole_names
 from p2pnode.sitedata.wording import counted
+from p2pnode.system.overwriting import head, require_replaceable
 
 _SHEET_ROWS_MAX = 2**20 - 1
 _CALIBRATION_ROWS_MIN = 5
@@ -52,7 +53,8 @@ class Predictions:
         write_rows(self._rows(), file, delimiter)
 
     def save(self, path: Path) -> None:
-        """Write xlsx, Parquet, TSV or else CSV, as the name says."""
+        """Write xlsx, Parquet, TSV or else CSV, as the name says. It replaces only earlier predictions."""
+        require_replaceable(path, _has_predictions, "--out")
         with disk_errors(path):
             if (suffix := path.suffix.lower()) == ".xlsx":
                 self._save_workbook(path)
@@ -88,6 +90,24 @@ class Predictions:
         batches = (zip(*batch.to_pydict().values(), strict=True) for batch in self.table.to_batches(8192))
         for row in chain([self.table.column_names], chain.from_iterable(batches)):
             yield [tidy(cell) if isinstance(cell, str) else cell for cell in row]
+
+
+def _has_predictions(path: Path) -> bool:
+    """Returns whether a file has the heading that `predict` writes, and in a workbook no further sheet."""
+    if (start := head(path)).startswith(b"PK"):
+        from openpyxl import load_workbook
+
+        with path.open("rb") as file:
+            (sheet,) = load_workbook(file, read_only=True).worksheets
+            names = list(map(str, next(sheet.values)))
+    elif start.startswith(b"PAR1"):
+        from pyarrow import parquet
+
+        names = parquet.read_schema(path).names
+    else:
+        text = start.decode("utf-8-sig", "replace")
+        names = next(csv.reader(text.splitlines(), delimiter=text[len("row")]))
+    return names[0] == "row" and any(name.startswith(("predicted ", "hazard ratio of ")) for name in names)
 
 
 def write_rows(rows: Iterable[Sequence[object]], file: TextIO, delimiter: str = ",") -> None:

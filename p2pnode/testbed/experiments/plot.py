@@ -11,12 +11,15 @@ from matplotlib.colors import Colormap, Normalize, SymLogNorm
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
+from p2pnode.system.overwriting import head, require_replaceable
 from p2pnode.testbed.experiments.grid import Experiment, shown
 from p2pnode.testbed.experiments.measures import Measure, measures, metric_of
 from p2pnode.testbed.experiments.results import Result
 from p2pnode.testbed.experiments.summary import ACCURACY, Row
 
 HEAT_MAP, CURVES = "heatmap.png", "curves.png"
+
+_MARK = "p2pnode experiment"
 
 _DPI = 150
 _UNKNOWN = "#dddddd"
@@ -44,6 +47,12 @@ class _Course:
     limits: tuple[float, float] | None = None
 
 
+def require_no_other_pictures(folder: Path) -> None:
+    """Raises `ConfigError` if the plots would replace other files in a folder that has no results yet."""
+    for name in (HEAT_MAP, CURVES):
+        require_replaceable(folder / name, lambda file: _MARK.encode() in head(file))
+
+
 @rc_context({"text.parse_math": False, "text.usetex": False})  # labels are the user's text
 def write(experiment: Experiment, rows: Sequence[Row], folder: Path) -> list[Path]:
     """Write the plots that the results allow as PNG into the folder, and return their paths."""
@@ -51,7 +60,7 @@ def write(experiment: Experiment, rows: Sequence[Row], folder: Path) -> list[Pat
     written = []
     for name, figure in figures.items():
         if figure is not None:
-            figure.savefig(folder / name, dpi=_DPI, bbox_inches="tight", pad_inches=0.15)
+            figure.savefig(folder / name, dpi=_DPI, bbox_inches="tight", pad_inches=0.15, metadata={"Software": _MARK})
             written.append(folder / name)
     return written
 

@@ -22,6 +22,7 @@ from p2pnode.legacy.formats import TRIALS
 from p2pnode.legacy.upgrades import REVISION
 from p2pnode.system.files import flush
 from p2pnode.system.json_text import finite
+from p2pnode.system.overwriting import head, require_replaceable
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.grid import canonical, key_of
 from p2pnode.testbed.experiments.provenance import rule_of
@@ -95,6 +96,7 @@ class Store:
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / FILE
+        require_replaceable(self.path, _has_records)
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._file = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
@@ -152,6 +154,12 @@ class Store:
         if complete < len(content):
             os.ftruncate(self._file, complete)
         return records
+
+
+def _has_records(file: Path) -> bool:
+    """A crash may have cut the first record off after any byte."""
+    start = head(file)
+    return b'"trial":' in start or (b"\n" not in start and b'{"version":'.startswith(start[: len(b'{"version":')]))
 
 
 def records_in(content: bytes, source: Path) -> Iterator[Record]:

@@ -80,7 +80,7 @@ def test_only_the_owner_can_read_the_file_from_the_first_byte(path):
 def test_only_requested_files_follow_the_umask(tmp_path, request, umask, mode):
     request.addfinalizer(partial(os.umask, os.umask(umask)))
     (tmp_path / "folder").mkdir()
-    (tmp_path / f"model{UNFINISHED}").touch(mode=0o600)
+    (tmp_path / f"model.p2pnode{UNFINISHED}").touch(mode=0o600)
     with following_umask(tmp_path / "model", tmp_path / "folder"):
         for name in ("model", "folder/model", "model.key"):
             replace_file(tmp_path / name, lambda _: None)
