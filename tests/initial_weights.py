@@ -68,7 +68,7 @@ def model(seed: int, folder: Path) -> tuple[nn.Module, list[Tensor]]:
 
 
 def digests(module: nn.Module) -> dict[str, str]:
-    return {name: weights.tensor_digest(each) for name, each in weights.start_content(module, {}, None)[0].items()}
+    return {name: weights.tensor_digest(each) for name, each in weights.content(module, {}, None)[0].items()}
 
 
 def at_site(seed: int, folder: Path) -> dict[str, object]:

@@ -28,7 +28,7 @@ def as_if_loaded(model):
 def homes_for(model, folder, nodes=1, f=0, *, rounds=3, personal=None, training=None, scoring=None, wait_s=0, **recipe):
     """The homes of a network that starts with this model, and has 4 local steps. `wait_s` is `start_wait_s`."""
     training = {"task": "script", "model": asdict(weights.fingerprint(model, personal)), **(training or {})}
-    start = weights.to_safetensors(model, {}, start=True, base=as_if_loaded(model))
+    start = weights.to_safetensors(model, {}, base=as_if_loaded(model))
     recipe = {"name": "consensus", "local_steps": 4, **recipe}
     return found_network(
         folder,

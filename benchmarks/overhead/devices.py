@@ -176,6 +176,6 @@ def _home(model: nn.Module, local_steps: int, *, overlap: bool = False) -> Itera
         "recipe": {"name": "consensus", "local_steps": local_steps, "overlap": overlap},
         "training": {"task": "script", "model": asdict(weights.fingerprint(model)), **learning},
     }
-    start = weights.to_safetensors(model, {}, start=True)
+    start = weights.to_safetensors(model, {})
     with temporary_homes(values, [{"device": _GPU, "threads": 1}], start) as (home,):
         yield home.path

@@ -10,6 +10,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, cast
 
+import torch
+
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
@@ -26,6 +28,7 @@ from p2pnode.sitedata.site import read_metadata
 from p2pnode.system.files import exists
 from p2pnode.system.overwriting import is_export, require_replaceable
 from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.private_tensors import require_no_records
 
 if TYPE_CHECKING:
     from p2pnode.export.onnx_file import Converted
@@ -116,8 +119,15 @@ def _of_table(file: Path) -> Converted:
 
 @user_code_errors()
 def _of_task(home: Home, source: str | None, file: Path) -> Converted:
+    from onnx.numpy_helper import to_array
+
     from p2pnode.export.onnx_module import convert_module
 
     trainer, (tensors, metadata) = load_from_home(home, source).trainer, weights.read(file)
     module = weights.load_weights(trainer.module, tensors, file)  # a running node may have a later checkpoint by now
-    return convert_module(module, trainer.task.test, read_metadata(metadata, file)[1])
+    converted = convert_module(module, trainer.task.test, read_metadata(metadata, file)[1])
+    # The graph also holds the site's own tensors outside the `state_dict`, if a pass reads them.
+    constants = ((one.name, to_array(one)) for one in converted.model.graph.initializer)
+    tensors = {name: torch.tensor(array, device="cpu") for name, array in constants if array.dtype.kind in "iuf"}
+    require_no_records(tensors, trainer.task.train)
+    return converted

@@ -116,7 +116,7 @@ class ExportJson(ModelJson, RecordedJson):
     without: NotRequired[str]
     """What a compact file leaves out, in words."""
     outside_state: NotRequired[list[str]]
-    """The tensors that the model's `state_dict` lacks, and so the export too, such as non-persistent buffers."""
+    """The tensors outside the `state_dict` that an earlier release has put among the network's initial weights."""
     certificate: NotRequired[str]
     """The path of the certificate, if the model has one."""
     uncovered: NotRequired[list[str]]

@@ -50,6 +50,8 @@ class LoopData:
         if isinstance(sampler, SubsetRandomSampler | list | range):  # the other samples may be held out
             rows = torch.as_tensor(getattr(sampler, "indices", sampler), device="cpu")
             self._features, self._length = None if self._features is None else self._features[rows], len(rows)
+        # Only the workers of a loader may open its data set.
+        self.readable = None if getattr(data, "num_workers", 0) and self._samples.draws else self._samples
         # Once: the loop may let its data set change with the epoch.
         self._inspected = cache(partial(_inspected, data, self._samples, rows, is_labelled=self._labelled))
 

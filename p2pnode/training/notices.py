@@ -16,7 +16,7 @@ from p2pnode.system.files import exists
 from p2pnode.training.parameters.methods import has_own_train
 from p2pnode.training.parameters.sharded import is_sharded, local
 from p2pnode.training.parameters.tensors import head, is_dense, same
-from p2pnode.training.parameters.weights import KEPT, Stored, constants
+from p2pnode.training.parameters.weights import Stored, constants
 
 FINISHED = (
     "the network has finished already, so the model is its final one and learns nothing more. Another fold or trial "
@@ -130,21 +130,14 @@ def of_precision(module: nn.Module, exchange: str) -> Iterator[str]:
 def of_constants(module: nn.Module, start: Path) -> Iterator[str]:
     """Yields warnings about constant tensors of this site's model that differ from the network's initial weights.
 
-    Loading the initial weights replaces most such constants, and no training brings them back. If the file holds only a
-    digest of a constant, the site keeps its own values, and gets a warning that says so.
+    Loading the initial weights replaces such constants, and no training brings them back.
 
     Args:
         start: The file of the network's initial weights. If it does not exist, there are no warnings.
     """
     given: Mapping[str, Tensor] = Stored(start) if exists(start) else {}
     own = constants(module)
-    differing = [name for name in own if name in given and _differ(own[name], given[name])]
-    for name in (name.rpartition(" ")[2].lstrip(".") for name in differing if KEPT in name):
-        yield (
-            f"model: {name} is not as where the network was created, and this site keeps its own. Remedy: none for a "
-            "site's own data. To give it to all members, register it as a buffer"
-        )
-    if names := [name.rpartition(" ")[2].lstrip(".") for name in differing if KEPT not in name]:
+    if names := [name for name in own if name in given and _differ(own[name], given[name])]:
         yield (
             f"model: the network's initial values replace this site's in {names[0]}"
             f"{f' and {len(names) - 1} more constants' if names[1:] else ''}. Remedy: keep a site's own values, such "

@@ -81,7 +81,7 @@ def _homes(draw, folder):
         steps=ROUNDS,
         recipe={"name": draw.recipe, "local_steps": LOCAL_STEPS, "patience": PATIENCE_S},
         training=training,
-        start=weights.to_safetensors(model, {}, start=True),
+        start=weights.to_safetensors(model, {}),
         start_wait_s=PATIENCE_S,
         reconnect_s=0.05,
         evaluate_every=4,

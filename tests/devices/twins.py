@@ -25,7 +25,7 @@ DITHER = 3e-3
 def twin_homes(folder, model, device, nodes=1, *, rounds=3, personal=None, training=None, recipe=None, **others):
     """Returns the homes of one network for the CPU, and their copies for this device. Both have the same secrets."""
     learning = {"task": "script", "model": asdict(weights.fingerprint(model, personal)), **(training or {})}
-    start = weights.to_safetensors(model, {}, start=True, base=as_if_loaded(model))
+    start = weights.to_safetensors(model, {}, base=as_if_loaded(model))
     recipe = {"name": "consensus", "local_steps": 3, **(recipe or {})}
     options = {"steps": rounds, "recipe": recipe, "training": learning, "start": start, **others}
     _, on_cpu = found_network(folder / "cpu", nodes, **options)

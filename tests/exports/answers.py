@@ -17,7 +17,7 @@ from tests.loops import homes_for
 
 FORMATS = ("file", "compact", "folder", "onnx")
 
-SAME, RESTORED = "answers the same", "answers the same once a named tensor is copied from start.safetensors"
+SAME = "answers the same"
 
 SIZES = ((1, 1), (2, 5), (33, 40), (3, 150), (450, 3))
 """The rows and the length of each batch that an export must answer. No export has seen them."""
@@ -37,7 +37,7 @@ def true_refusals(case, kind):
 
 
 def is_right(outcome):
-    return outcome in (SAME, RESTORED) or outcome.startswith("refused")
+    return outcome == SAME or outcome.startswith("refused")
 
 
 def outcomes(case, folder, kinds=FORMATS):
@@ -74,12 +74,7 @@ def _outcome(case, kind, home, out, examples):
         return f"{'refused' if error.code in true_refusals(case, kind) else 'FALSELY refused'}: {error.code}"
     if "uncertified" in result:
         return f"UNSIGNED: {result['uncertified']}"
-    difference = _difference(loaded, examples)
-    if difference and (named := [name for name in result.get("outside_state", ()) if name.endswith("phase")]):
-        layer, _, name = named[0].rpartition(".")
-        loaded.get_buffer(named[0]).copy_(load_file(home.start)[f"not in the state_dict: {layer}.{name}"])
-        return _difference(loaded, examples) or RESTORED
-    return difference or SAME
+    return _difference(loaded, examples) or SAME
 
 
 def _difference(loaded, examples):

@@ -89,7 +89,7 @@ def _exported(folder, make, name, *, with_set, schema):
     """Returns the paths of an export and of its genesis. Each run has other weights, and other common statistics."""
     model, task = make(), "table" if make is table else "script"
     training = {"task": task, "data": schema} | ({} if make is table else {"model": asdict(weights.fingerprint(model))})
-    start = None if make is table else weights.to_safetensors(model, {}, start=True, base=as_if_loaded(model))
+    start = None if make is table else weights.to_safetensors(model, {}, base=as_if_loaded(model))
     recipe, scoring = {"name": "consensus"}, {"leave_one_out": with_set}
     main, homes = found_network(folder / "net", 4, 1, recipe=recipe, training=training, start=start, scoring=scoring)
     keys = {home.path.name: NodeKey.load(home.key, lambda: b"") for home in homes}

@@ -61,7 +61,7 @@ class Dense(nn.Module):
         self.register_buffer("mean", torch.zeros(WIDTH))
         self.register_buffer("shift", _unseeded(WIDTH) * ("random buffer" in parts))
         if "unsaved buffer" in parts:
-            self.register_buffer("phase", _unseeded(WIDTH), persistent=False)
+            self.register_buffer("phase", torch.arange(WIDTH).sin(), persistent=False)
 
     def forward(self, x):
         if self.training and "moving buffer" in self.parts:

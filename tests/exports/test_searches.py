@@ -31,7 +31,7 @@ BUFFERS = Case(0, "dense", ("batch norm", "moving buffer", "random buffer", "tie
         (BUFFERS, answers.SAME, answers.SAME),
         (Case(1, "convolutional", ("random base",), "lora"), answers.SAME, answers.SAME),
         (Case(2, "dense", ("moving teacher",), "lora", compact=True), answers.SAME, REFUSED),
-        (Case(3, "dense", ("unsaved buffer",)), answers.RESTORED, REFUSED),
+        (Case(3, "dense", ("unsaved buffer",)), answers.SAME, REFUSED),
         (Case(4, "resnet", ("wrapped", "batch norm")), answers.SAME, REFUSED),
     ],
     ids=lambda value: "+".join(value.parts) if isinstance(value, Case) else "",

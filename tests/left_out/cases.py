@@ -133,7 +133,7 @@ def found(case, folder):
         settings = {"table": "table.csv", "compare": False}
     else:
         training |= {"task": "own", "model": asdict(weights.fingerprint(module(case)))}
-        start = weights.to_safetensors(module(case), {}, start=True)
+        start = weights.to_safetensors(module(case), {})
         recipe |= {"gradient_weighting": case.adam}
     options = {"recipe": recipe, "training": training, "scoring": scoring, "start": start}
     return found_network(folder, case.nodes, case.f, steps=ROUNDS, start_wait_s=PATIENCE_S, **options, **settings)[0]

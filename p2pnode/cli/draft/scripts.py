@@ -135,11 +135,7 @@ def script_notes(
 
 
 def _announce_second_run() -> None:
-    print_status(
-        "[bold]starting[/]",
-        "the script once more, to see which frozen weights are random or computed: they are in no safetensors file "
-        "that was found",
-    )
+    print_status("[bold]starting[/]", "the script once more, to see which of its constants are random or computed")
 
 
 def refuse_with_script(options: Mapping[str, object]) -> None:

@@ -23,6 +23,7 @@ from p2pnode.storage.start_file import StartFile, scratch_folder
 from p2pnode.system.access import denial
 from p2pnode.system.files import exists
 from p2pnode.system.processor import of_plainest_processor
+from p2pnode.training.parameters.obstacles import require_repeated
 
 FILE, REFUSAL = "description.json", "refusal.json"
 
@@ -86,6 +87,7 @@ class Description:
         has_shards: This is True if the model is sharded among the ranks of the site.
         warnings: It holds the fields of each `Finding` about the model that does not depend on the network.
         evaluates: This is True if the script gave a function that scores a model.
+        outside: It holds the `outside_digests` of the model.
     """
 
     model: dict[str, Any]
@@ -110,6 +112,7 @@ class Description:
     warnings: Sequence[dict[str, Any]] = ()
     iterations: int = 1
     evaluates: bool = True
+    outside: dict[str, str] = field(default_factory=dict)
 
 
 def describe(
@@ -124,14 +127,15 @@ def describe(
     weights.
 
     A script runs twice if it has large frozen weights that no pretrained file holds, the second time with other
-    processor features. Those that differ between the runs go into the file of initial weights.
+    processor features. Those that differ between the runs go into the file of initial weights. It also runs again if
+    its model has tensors outside the `state_dict`, which must not be random.
 
     Args:
         command: This command line starts the script.
         variables: The script gets these additional environment variables.
         steps: The script takes this many optimizer steps first, so that their time can be measured.
         near: The file of initial weights will later be moved to this place.
-        before_second_run: It is called before the script runs for the second time, if it does.
+        before_second_run: It is called before each further run of the script.
         cwd: The script starts in this folder, by default in the present one.
 
     Raises:
@@ -140,6 +144,11 @@ def describe(
     with scratch_folder(near) as folder:
         home, variables = Home(Path(folder)), {**variables, environment.PROBE: str(steps)}
         found = _described(command, variables, home, cwd)
+        if found.outside:
+            before_second_run()
+            with scratch_folder(near) as other:
+                again = _described(command, variables | {environment.PROBE: "0"}, Home(Path(other)), cwd)
+            require_repeated(found.outside, again.outside)
         if found.presumed:
             before_second_run()
             (home.path / FIRST_RUN).write_text(json.dumps(found.presumed), encoding="utf-8")

@@ -38,6 +38,7 @@ from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.frozen_base import frozen_base
 from p2pnode.training.parameters.normalisation import shares_statistics
 from p2pnode.training.parameters.personal import frees_outputs
+from p2pnode.training.parameters.private_tensors import outside_digests, require_no_records
 from p2pnode.training.parameters.start_weights import start_parts
 
 
@@ -111,12 +112,14 @@ class Probe(Backend):
         base = frozen_base(module, (lambda: json.loads(first_run.read_bytes())) if exists(first_run) else None)
         if start := os.environ.get(environment.START):
             weights.load_weights(module, weights.Stored(Path(start)), start)
+        if self._data is not None and (records := self._data.readable) is not None:
+            require_no_records(weights.untied(module), records, base.names)
+        outside = outside_digests(module, self._description.personal)
         fingerprint = asdict(weights.fingerprint(module, self._description.personal))
         parts, public_bytes = start_parts(module, base.metadata, base.names, public=public)
         write_parts(self._home.start, parts)
-        self._description = replace(
-            self._description, model=fingerprint, public_bytes=public_bytes, presumed=base.presumed, sent=base.sent
-        )
+        found = replace(self._description, model=fingerprint, public_bytes=public_bytes, outside=outside)
+        self._description = replace(found, presumed=base.presumed, sent=base.sent)
 
     def _check(self) -> None:
         """Checks the script's model and data against the folder's genesis, and raises what a node would raise at its

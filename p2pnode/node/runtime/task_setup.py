@@ -38,6 +38,8 @@ from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.frozen_base import frozen_base
 from p2pnode.training.parameters.model_settings import require_same_meaning
 from p2pnode.training.parameters.normalisation import norm_layers, shares_statistics
+from p2pnode.training.parameters.obstacles import require_repeated
+from p2pnode.training.parameters.private_tensors import outside_digests, require_no_records
 from p2pnode.training.parameters.start_weights import Start, start_parts
 from p2pnode.training.tasks import second_build
 from p2pnode.training.tasks.registry import TaskDefaults
@@ -119,10 +121,14 @@ def describe_task(
     # `fit` does not seed a module that was made on import, and may be given another one.
     if own_task is None or own_task.loss is not None or not isinstance(import_object(text), nn.Module):
         travelling = set() if given is None else travelling - weights.left_out(module, given)
-    again = partial(second_build.frozen_digests, absolute_reference(text), data_dir, seed, cwd)
-    base = frozen_base(module, again, travelling)
+    again = partial(second_build.digests, absolute_reference(text), data_dir, seed, cwd)
+    if outside := outside_digests(module, chosen.personal):
+        require_repeated(outside, again(frozen=False))
+    base = frozen_base(module, partial(again, frozen=True), travelling)
     if start is not None and given is not None:
         weights.load_weights(module, given, start)
+    if own_task is not None and (loaded := _at_hand(text, data_dir)) is not None:
+        require_no_records(weights.untied(module), loaded.train, base.names)
     defaults = defaults_of(text)
     data = None if own_task is None else own_task.train
     about = {"task": defaults.name, **base.metadata}
@@ -147,12 +153,17 @@ def describe_task(
 
 def samples_at_hand(text: str, data_dir: Path | None, sites: int) -> list[int]:
     """The training samples of all sites if they split the task's data, else of this one; none if they do not load."""
-    try:
-        with user_code_errors():
-            task = load_task(text, data_dir)
-    except Exception:  # whatever the user's code raises: the data may be on the members' machines only
+    if (task := _at_hand(text, data_dir)) is None:
         return []
     return [max(1, len(task.train) // sites)] * sites if task.shared else [len(task.train)]
+
+
+def _at_hand(text: str, data_dir: Path | None) -> Task | None:
+    try:
+        with user_code_errors():
+            return load_task(text, data_dir)
+    except Exception:  # whatever the user's code raises: the data may be on the members' machines only
+        return None
 
 
 def resolve_task(home: Home, genesis: Genesis, config: NodeConfig, given: Task | None = None) -> Task:

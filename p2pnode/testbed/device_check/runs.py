@@ -159,7 +159,7 @@ class Run:
         values = {"seed": 0, "f": 0, "recipe": recipe | dict(self.recipe), "training": training}
         settings = {"device": device, "evaluate_every": 0, "start_wait_s": 0.0}
         member = MemberSpec("doctor", f"127.0.0.1:{free_ports(1)[0]}", settings)
-        create_network(folder, [member], values, weights.to_safetensors(self.model, {}, start=True))
+        create_network(folder, [member], values, weights.to_safetensors(self.model, {}))
         return Home(folder / member.name)
 
 

@@ -49,7 +49,7 @@ def start_parts(
         base: The names of the frozen weights to leave out. With None, the file holds the whole `state_dict`.
         public: True leaves the public weights out of the file, so that each site must load them itself.
     """
-    tensors, metadata = weights.start_content(module, about, base)
+    tensors, metadata = weights.content(module, about, base)
     order = weights.layout_names(module)
     metadata[weights.ORDER] = json.dumps(sorted(range(len(order)), key=order.__getitem__), separators=(",", ":"))
     found = in_pretrained_files(module, tensors)

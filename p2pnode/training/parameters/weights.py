@@ -37,7 +37,6 @@ from p2pnode.training.parameters.sharded import is_sharded, pieces
 from p2pnode.training.parameters.tensors import (
     assign,
     dtype_name,
-    is_dense,
     joined,
     obstacle,
     parts,
@@ -56,13 +55,13 @@ _COMPUTED_FROM = (("_orig",), ("_g", "_v"))
 """The hooks of `torch.nn.utils` replace a parameter by others, whose names have one group of these endings."""
 
 _UNSAVED = "not in the state_dict: "
-"""In a file of initial weights, this prefix marks the names of constant tensors that the `state_dict` lacks."""
+"""Earlier releases stored the founder's tensors outside the `state_dict` among the initial weights, with this prefix.
 
-KEPT = "digest of what each site keeps: "
-"""This prefix marks an entry in a file of initial weights that is only a digest. It follows `_UNSAVED` in the name.
-
-The digest stands for tensors that no file holds, so each site keeps its own.
+Their networks have trained with these values, so a file that has them still sets them.
 """
+
+_KEPT = "digest of what each site keeps: "
+"""After `_UNSAVED`, this prefix marks an entry that is only a digest."""
 
 _EXTRA = "_extra_state"
 
@@ -227,10 +226,10 @@ def _frozen(module: nn.Module) -> set[str]:
 def constants(module: nn.Module) -> dict[str, Tensor]:
     """Returns the module's constant tensors, which a file of initial weights may set and which no round exchanges.
 
-    They are the frozen parameters, the buffers other than running statistics, and the tensors outside the `state_dict`.
-    Each key is the tensor's `plain_name` in such a file. The copies that peft keeps of new layers are left out.
+    They are the frozen parameters and the buffers other than running statistics, by their `plain_name`. The copies
+    that peft keeps of new layers are left out.
     """
-    running, held = _running(module), _weights(module) | _unsaved(module)
+    running, held = _running(module), _weights(module)
     names = [name for name in held if name not in running and ".original_module." not in name]
     return {plain_name(name): held[name] for name in names if not held[name].requires_grad}
 
@@ -254,31 +253,15 @@ def untied(module: nn.Module) -> dict[str, Tensor]:
     return dict(first.values())
 
 
-def to_safetensors(
-    module: nn.Module, about: Mapping[str, str], *, start: bool = False, base: Collection[str] | None = None
-) -> bytes:
+def to_safetensors(module: nn.Module, about: Mapping[str, str], *, base: Collection[str] | None = None) -> bytes:
     """Returns the module's weights as the bytes of a safetensors file. Equal arguments give equal bytes.
 
     Args:
         about: Entries for the file's metadata.
-        start: True if members take their initial model from the file. The file then also holds the constant tensors
-            that the `state_dict` lacks, because they may be random.
         base: The names of the weights to leave out, possibly none; see `frozen_base`. With None, the file holds the
             whole `state_dict`.
     """
-    return b"".join(serialized(*(start_content if start else content)(module, about, base)))
-
-
-def start_content(
-    module: nn.Module, about: Mapping[str, str], base: Collection[str] | None
-) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Returns the tensors and the metadata for a file of initial weights.
-
-    The tensors are the module's weights, as `content` selects them, and the constant tensors that the `state_dict`
-    lacks.
-    """
-    tensors, metadata = content(module, about, base)
-    return tensors | _unsaved(module), metadata
+    return b"".join(serialized(*content(module, about, base)))
 
 
 def write(path: Path, module: nn.Module, about: Mapping[str, str], base: Collection[str] | None = None) -> None:
@@ -343,8 +326,13 @@ def unsaved_names(start: Iterable[str]) -> list[str]:
     It leaves out a weight that torch computes from saved ones before each pass, as after `prune` or `weight_norm`.
     """
     names = dict.fromkeys(start)
-    found = (name.removeprefix(_UNSAVED).removeprefix(KEPT).lstrip(".") for name in names if name.startswith(_UNSAVED))
-    return [name for name in found if not any(all(name + end in names for end in ends) for ends in _COMPUTED_FROM)]
+    found = (name.removeprefix(_UNSAVED).removeprefix(_KEPT).lstrip(".") for name in names if name.startswith(_UNSAVED))
+    return [name for name in found if not is_computed(name, names)]
+
+
+def is_computed(name: str, saved: Collection[str]) -> bool:
+    """Returns whether torch computes this weight from some of the `saved` ones before each pass."""
+    return any(all(name + end in saved for end in ends) for ends in _COMPUTED_FROM)
 
 
 def public_of(metadata: Mapping[str, str], source: Path) -> Public | None:
@@ -574,8 +562,8 @@ def load_weights(
     """Copies the given weights into the module, converted to the module's dtypes, and returns the module.
 
     A tied weight may be given under any of its names. All names may have the prefix of `DistributedDataParallel`.
-    Running statistics may be missing, and so may constants that the `state_dict` lacks. If `weights` holds only the
-    digest of a frozen base, the module must already have those frozen weights.
+    Running statistics may be missing. If `weights` holds only the digest of a frozen base, the module must already have
+    those frozen weights.
 
     Args:
         source: The origin of the weights, such as their file, which errors name.
@@ -586,7 +574,7 @@ def load_weights(
         ConfigError: A weight is missing, is unknown, has another shape or cannot be converted, or the module's frozen
             weights do not match the digest.
     """
-    unsaved = {plain_name(name): tensor for name, tensor in _unsaved(module).items()}
+    unsaved = {plain_name(f"{_UNSAVED}{path}.{name}"): tensor for path, name, tensor in outside(module)}
     constants = {plain_name(key): key for key in weights if key.startswith(_UNSAVED)}
     base = weights.get(BASE)
     keys = {plain_name(key): key for key in weights if not key.startswith((_UNSAVED, BASE))}
@@ -659,47 +647,20 @@ def _weights(module: nn.Module) -> dict[str, Tensor]:
     return named
 
 
-def _unsaved(module: nn.Module) -> dict[str, Tensor]:
-    """Returns the tensors that a model's layers hold outside its `state_dict`, by their names in a weights file.
+def outside(module: nn.Module) -> Iterator[tuple[str, str, Tensor]]:
+    """Yields each tensor that a layer holds outside the `state_dict`, after the layer's path and its own name.
 
     These are non-persistent buffers, tensor attributes, and writeable NumPy arrays of booleans, signed integers or
-    floats. The returned tensors share their memory with the originals.
-
-    Some values cannot be written back in place: tensors that are not dense, arrays with negative strides, and tensors
-    in a layer's extra state. Each site keeps its own, and the result has only their digests, under names that contain
-    `KEPT`.
+    floats. The tensors share their memory with the originals, so arrays with negative strides are missing.
     """
-    found = {}
-    kept = {name: each for name, each in _state_of(module).items() if not isinstance(each, Tensor)}
-    for layer_name, layer in module.named_modules():
+    for path, layer in module.named_modules():
         buffers = {name: each for name, each in layer._buffers.items() if name in layer._non_persistent_buffers_set}
         for name, value in {**vars(layer), **buffers}.items():
-            if isinstance(value, np.ndarray) and value.dtype.kind in "bif" and value.flags.writeable:
-                # No tensor can share the memory of an array with negative strides.
-                if min(value.strides, default=0) < 0:
-                    kept[f"{layer_name}.{name}"] = torch.from_numpy(value.copy())
-                    continue
+            is_array = isinstance(value, np.ndarray) and value.dtype.kind in "bif" and value.flags.writeable
+            if is_array and min(value.strides, default=0) >= 0:
                 value = torch.from_numpy(value)
-            if isinstance(value, Tensor) and is_dense(value):
-                found[f"{_UNSAVED}{layer_name}.{name}"] = value
-            elif isinstance(value, Tensor):
-                kept[f"{layer_name}.{name}"] = value
-    for name, value in kept.items():
-        if inside := list(_readable(value)):
-            digest = bytes.fromhex(joint_digest(inside))
-            found[f"{_UNSAVED}{KEPT}{name}"] = torch.tensor(list(digest), dtype=torch.uint8, device="cpu")
-    return found
-
-
-def _readable(value: object) -> Iterator[Tensor]:
-    """Yields each tensor in the value whose digest can be computed here, also inside mappings, lists and tuples."""
-    if isinstance(value, Tensor) and obstacle(value) is None and not is_sharded(value):
-        yield value
-    elif isinstance(value, Tensor) and value.is_nested:
-        yield from _readable(value.unbind())
-    elif isinstance(value, Mapping | list | tuple):
-        for each in value.values() if isinstance(value, Mapping) else value:
-            yield from _readable(each)
+            if isinstance(value, Tensor) and obstacle(value) is None and not is_sharded(value):
+                yield path, name, value
 
 
 def plain_name(name: str) -> str:

@@ -34,7 +34,7 @@ x = 50 + 10 * torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 class Own(nn.Module):
     def __init__(self):
         super().__init__()
-        self.register_buffer("projection", torch.randn(4, 4), persistent=False)
+        self.register_buffer("projection", torch.randn(4, 4))
         self.body, self.head = nn.Linear(4, 4), nn.Linear(4, 1)
     def forward(self, x): return self.head(self.body(x @ self.projection))
 task = p2pnode.task(Own, (x, x[:, :1] / 50), nn.MSELoss(), metric=lambda a, b: -(a - b).abs().mean(), PERSONAL)

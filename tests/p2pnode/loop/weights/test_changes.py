@@ -52,9 +52,8 @@ def test_statistics_that_begin_to_change_inside_the_block_are_refused(tmp_path):
         train()
 
 
-@pytest.mark.parametrize("keep", [setattr, nn.Module.register_buffer])
-def test_replaced_class_weights_of_a_site_are_reported(tmp_path, keep):
-    keep(model := a_model(), "balance", torch.ones(3))
+def test_replaced_class_weights_of_a_site_are_reported(tmp_path):
+    (model := a_model()).register_buffer("balance", torch.ones(3))
     model.graph = torch.eye(2).to_sparse()  # no file holds it
     loop, home = alone(model, tmp_path)
     loop.model.balance[1] = 5

@@ -87,7 +87,7 @@ def test_without_the_option_the_file_has_all_weights_and_their_order(base):
     parts, public_bytes = start_parts(model, {}, set())
     names = list(model.state_dict())
     order = {weights.ORDER: str([names.index(name) for name in sorted(names)]).replace(" ", "")}
-    assert b"".join(parts) == weights.to_safetensors(model, order, start=True, base=set())
+    assert b"".join(parts) == weights.to_safetensors(model, order, base=set())
     assert 1_280_000 < public_bytes < 1_300_000
 
 

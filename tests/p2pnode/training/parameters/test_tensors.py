@@ -115,16 +115,15 @@ def test_unusual_weights_reach_the_site_and_its_certified_export(tmp_path, holde
 
 
 @pytest.mark.parametrize("holder", ["attribute", "unsaved"])
-def test_outside_the_state_dict_dense_tensors_travel_and_others_are_named(tmp_path, holder):
+def test_outside_the_state_dict_each_site_keeps_its_own_tensors(tmp_path, holder):
     kinds = DENSE | IN_PARTS | UNSTORABLE
     first, model, before = (holding(kinds, holder, seed) for seed in (0, 1, 1))
     [home] = homes_for(first, tmp_path, rounds=1)
     train(model, home)
 
     for name in DENSE | IN_PARTS:
-        assert numbers(getattr(model, name)) == numbers(getattr(first if name in DENSE else before, name)), name
-    named = {text.split()[1] for text in warnings_of(home) if "keeps its own" in text}
-    assert named == {*IN_PARTS, "nested", "jagged"} - {"no_entries"}
+        assert numbers(getattr(model, name)) == numbers(getattr(before, name)), name
+    assert weights.Stored(home.start).keys() == first.state_dict().keys()
 
 
 @pytest.mark.parametrize("kind", UNSTORABLE)
@@ -153,7 +152,7 @@ def test_trainable_parameter_that_rounds_cannot_exchange_is_refused_by_name(tmp_
     assert refusal.value.remedy
 
 
-def test_extra_state_is_loaded_if_it_is_a_tensor_and_else_compared(tmp_path):
+def test_extra_state_is_loaded_if_it_is_a_tensor_and_else_stays_at_the_site(tmp_path):
     class Stateful(nn.Identity):
         def __init__(self, state):
             super().__init__()
@@ -172,7 +171,7 @@ def test_extra_state_is_loaded_if_it_is_a_tensor_and_else_compared(tmp_path):
     train(model, home)
     assert model[3].state == 1
     assert torch.equal(model.turned, first.turned)
-    assert any(text.startswith("model: 4._extra_state is not as") for text in warnings_of(home))
+    assert model[4].state["scale"] == 2
 
 
 @pytest.mark.parametrize(

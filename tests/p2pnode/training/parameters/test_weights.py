@@ -139,10 +139,13 @@ class Projection(nn.Module):
         self.plain, self.array = torch.randn(3), np.random.default_rng(seed).random(4)
 
 
-def test_initial_weights_hold_constants_that_the_state_dict_lacks(tmp_path):
+def test_initial_weights_of_an_earlier_release_set_constants_that_the_state_dict_lacks(tmp_path):
     first, second = Projection(1), Projection(2)
-    (tmp_path / "start").write_bytes(to_safetensors(first, {}, start=True))
+    outside = {"inner.phase": first.inner.phase, ".plain": first.plain, ".array": torch.from_numpy(first.array)}
+    stored = first.state_dict() | {f"not in the state_dict: {name}": each for name, each in outside.items()}
+    weights.write_tensors(tmp_path / "start", stored, {})
     load_weights(second, read(tmp_path / "start")[0], "start")
+    assert weights.unsaved_names(stored) == ["inner.phase", "plain", "array"]
     assert torch.equal(second.inner.phase, first.inner.phase)
     assert torch.equal(second.plain, first.plain)
     assert np.array_equal(second.array, first.array)
@@ -154,6 +157,5 @@ def test_name_of_a_non_persistent_buffer_that_its_layer_lacks_is_ignored():
     """Under cpu_ram_efficient_loading, accelerate 1.10 leaves such names at the outer layers."""
     module = nn.Sequential(nn.Linear(2, 2))
     module[0].register_buffer("scale", torch.ones(2), persistent=False)
-    before = weights.to_safetensors(module, {}, start=True)
     module._non_persistent_buffers_set.add("0.scale")
-    assert weights.to_safetensors(module, {}, start=True) == before
+    assert [found[:2] for found in weights.outside(module)] == [("0", "scale")]

@@ -46,7 +46,7 @@ def make(home):
 
 def homes_for(folder, nodes=4, f=1, steps=9, recipe=None, **scoring):
     training = {"task": "halves", "model": asdict(weights.fingerprint(model := a_model(), None))}
-    settings = {"training": training, "start": weights.to_safetensors(model, {}, start=True)}
+    settings = {"training": training, "start": weights.to_safetensors(model, {})}
     recipe, scoring = {"name": "consensus", "local_steps": 3, **(recipe or {})}, {"score_every": 1, **scoring}
     return found_network(folder, nodes, f, steps=steps, recipe=recipe, scoring=scoring, **settings)[1]
 

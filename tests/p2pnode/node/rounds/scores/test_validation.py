@@ -50,7 +50,7 @@ def workers_without_first(folder, first=TRAIN, test=TEST, personal=None, shared=
         recipe={"name": "consensus", "local_steps": 8},
         scoring={"score_every": score_every, "leave_one_out": True},
         training=training,
-        start=weights.to_safetensors(model, {}, start=True),
+        start=weights.to_safetensors(model, {}),
         **settings,
     )
     for home, train in zip(homes, (first, TRAIN), strict=True):
