@@ -1,5 +1,6 @@
 """Tells whether a home knows the code of its network's task, without loading torch."""
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from p2pnode.config.genesis import Genesis
@@ -10,6 +11,11 @@ from p2pnode.training.tasks.registry import known
 
 UNNAMED_SCRIPT = "script"
 """The task of a network that a script has founded is named after the script's file, or else like this."""
+
+
+def script_file(command: Sequence[str]) -> str | None:
+    """Returns the Python file that a command runs, or None."""
+    return next((word for word in command if word.endswith(".py") and not {":", "="} & set(word)), None)
 
 
 def is_name_of_script(task: str) -> bool:

@@ -58,7 +58,7 @@ def test_home_starts_its_script_from_any_folder_and_keeps_its_dashboard(tmp_path
         invite = ("invite", a.path, f"--site=b={other}", f"--address={own}", "--steps=3")
         founder = beside_script(*invite, "--", sys.executable, "train.py")
         words = shlex.split(founder.wait_for(r"p2pnode join (.*)\n")[1])
-        short_names(beside_script("join", "--yes", "--home", b.path, *words), founder)
+        short_names(beside_script("join", "--yes", "--home", b.path, *words[:-2], sys.executable, "train.py"), founder)
         assert "only the script sees" in start("run", "b", "--attack=label-flip").ends(2).err
         assert "--admin" in start("run", "b", "--admin=7001").ends(2).err
         node, attacker = start("run", "a", "--stay", f"--admin={admin}"), start("run", "b", "--attack=ipm=0.1")

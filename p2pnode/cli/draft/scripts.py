@@ -19,7 +19,7 @@ from p2pnode.loop.probing.description import Description, describe
 from p2pnode.loop.stopping_options import StoppingOptions
 from p2pnode.monitoring.activity import reminding
 from p2pnode.node.membership.network_creation import listen_for
-from p2pnode.node.task_code import UNNAMED_SCRIPT
+from p2pnode.node.task_code import UNNAMED_SCRIPT, script_file
 from p2pnode.training.tasks.registry import TaskDefaults
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def script_spec(
         print_status("[yellow]note[/]", f"as the script asks, the network keeps its best model{stops}")
     from p2pnode.node.runtime.task_setup import TaskSpec
 
-    name = next((Path(word).name for word in command if word.endswith(".py") and ":" not in word), UNNAMED_SCRIPT)
+    name = Path(script_file(command) or UNNAMED_SCRIPT).name
     # Batch and rate serve only members that use p2pnode.fit. The outer step assumes this momentum, which is Adam's.
     defaults = TaskDefaults(name, "a script", False, rounds, local_batch=32, momentum=0.9, lr=0.01, lr_decay_every=0)
     spec = TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal, scoring=scoring)

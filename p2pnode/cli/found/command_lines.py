@@ -1,9 +1,8 @@
 """Spells the commands that `invite` and `join` print for people to paste."""
 
 import os
-import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from p2pnode.config.genesis import Genesis
@@ -11,7 +10,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.terms import Terms
-from p2pnode.node.task_code import needs_code
+from p2pnode.node.task_code import needs_code, script_file
 
 JOIN = "P2PNODE_JOIN_COMMAND"
 """This variable holds the words that are printed in place of `p2pnode join`, where p2pnode runs in containers."""
@@ -26,7 +25,7 @@ def join_line(invitation: Invitation, terms: Terms, config: NodeConfig, address:
     """Returns the command by which a site joins, with every option that the network needs of it.
 
     The site needs the same code as the inviter, and a table of its own. Words in capitals stand for what only the
-    site knows.
+    site knows. The line leaves the inviter's site, so of its own command it repeats only the files of the code.
 
     Args:
         config: the inviter's settings for this network.
@@ -34,7 +33,7 @@ def join_line(invitation: Invitation, terms: Terms, config: NodeConfig, address:
     """
     words = [invitation.text, *_options(invitation.site, terms, config, address)]
     if config.script or needs_code(terms.draft, config):
-        words += ["--", *(_script(config) or _ANY_SCRIPT)]
+        words += ["--", *_script(config)]
     return f"{os.environ.get(JOIN) or 'p2pnode join'} {shlex.join(words)}"
 
 
@@ -54,19 +53,24 @@ def _options(site: str, terms: Terms, config: NodeConfig, address: str | None) -
         yield from ("--address", address or "HOST:PORT")
     if terms.draft.training.is_of_tables and not config.script:
         yield from ("--table", site + (Path(config.table).suffix if config.table else ".csv"))
-    for flag, value in (("--task", config.task), ("--data-dir", config.data_dir), ("--rule", config.rule)):
-        if value is not None:
-            yield from (flag, _from_here(value))
+    for flag, code in (("--task", config.task), ("--rule", config.rule)):
+        if code is not None:
+            yield from (flag, _from(Path.cwd(), code))
+    if config.data_dir is not None:
+        yield from ("--data-dir", "YOUR_FOLDER")
     if terms.has_large_start:
         yield "--large-start"
 
 
-def _script(config: NodeConfig) -> list[str]:
-    """Returns the words of the script, in which a dot stands for its folder. That is another one at each site."""
-    folder = re.compile(rf"(^|=){re.escape(config.script_dir or str(Path.cwd()))}(?=/|$)")
-    return [folder.sub(r"\1.", word) for word in config.script]
+def _script(config: NodeConfig) -> Sequence[str]:
+    """Returns the script's file, with a placeholder for any other words. These may be passwords and paths of data."""
+    if (file := script_file(config.script)) is None:
+        return _ANY_SCRIPT
+    named = _from(Path(config.script_dir or Path.cwd()), file)
+    return ["python", named, *["YOUR_ARGUMENTS"] * (config.script[-1] != file)]
 
 
-def _from_here(path: str) -> str:
-    """Returns a path below the present folder without that folder, which is another one at each site."""
-    return os.path.relpath(path) if Path(path).is_relative_to(Path.cwd()) else path
+def _from(folder: Path, code: str) -> str:
+    """Returns the path of code within the folder, which is another one at each site, or else only its last name."""
+    path = Path(os.path.normpath(folder / code))
+    return str(path.relative_to(folder)) if path.is_relative_to(folder) else path.name

@@ -174,8 +174,6 @@ def print_invitations(
         head = f"Send each site its line, and keep it from others. Each works once, until {until}."
         if terms.draft.training.is_of_tables and not config.script:
             head += "\nThe file after --table is that site's own table."
-        if config.script:
-            head += "\nThe words after -- are your own command: remove any secret, and let each site adapt the paths."
         answer.print("\n\n  ".join([head, *lines.values()]) + "\n", highlight=False, soft_wrap=True)
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from p2pnode.cli.found import command_lines
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.node_config import NodeConfig
 from tests.consortium import short_names, write_table
 from tests.loopback import free_ports
 
@@ -22,7 +23,7 @@ task = p2pnode.task(own, data, torch.nn.MSELoss())
 
 NETWORKS = {
     "table": (["--table=a.csv", "--target=ill"], "--table b.csv"),
-    "task": (["--task=my code.py:task", "--data-dir=rows"], "--task 'my code.py:task' --data-dir rows"),
+    "task": (["--task=my code.py:task", "--data-dir=rows"], "--task 'my code.py:task' --data-dir YOUR_FOLDER"),
 }
 """The founder's options, and those that a site must get."""
 
@@ -47,10 +48,25 @@ def test_site_joins_by_the_printed_line_in_its_own_folder(forks, tmp_path, kind)
         founder = first("invite", "a", f"--site=b={other}", f"--address={own}", *options)
         line = founder.wait_for(r"p2pnode (join .*)\n")[1]
         assert line.endswith(f" --address {other} {needed}")
-        site = second(*shlex.split(line), "--yes")
+        site = second(*shlex.split(line.replace("YOUR_FOLDER", "rows")), "--yes")
         assert len(short_names(site, founder)) == 1
     assert "nothing is checked" not in site.err
     assert [member.address for member in Genesis.load(tmp_path / "second/b/genesis.json").members] == [own, other]
+
+
+@pytest.mark.parametrize(
+    ("script", "shown"),
+    [
+        ("/opt/venv/bin/python /site/code/train.py", "python code/train.py"),
+        ("env TOKEN=secret python train.py --db-password secret", "python train.py YOUR_ARGUMENTS"),
+        ("torchrun --log-dir=secret.py ../secret/train.py secret.py", "python train.py YOUR_ARGUMENTS"),
+        ("python -m train --config=secret.py", "python YOUR_SCRIPT"),
+        ("bash run.sh secret", "python YOUR_SCRIPT"),
+    ],
+)
+def test_line_repeats_only_the_file_of_a_script(script, shown):
+    config = NodeConfig(name="a", listen="a:1", script=script.split(), script_dir="/site")
+    assert " ".join(command_lines._script(config)) == shown
 
 
 def test_lines_begin_as_the_container_says(forks, tmp_path):

@@ -73,9 +73,9 @@ def test_homes_keep_their_script_until_the_network_cannot_use_it(tmp_path, forks
     with forks.within(code) as beside_script, forks.within(tmp_path) as start:
         invite = ("invite", a.path, f"--site=b={other}", f"--address={own}", "--steps=3", "--standardize")
         founder = beside_script(*invite, "--", sys.executable, code / "train.py", f"--in={code}/x", f"{code}2")
-        words = shlex.split(founder.wait_for(r"your own command: remove any secret.*\s+p2pnode join (.*)\n")[1])
-        assert words[-3:] == ["./train.py", "--in=./x", f"{code}2"]
-        short_names(beside_script("join", "--yes", "--home", b.path, *words), founder)
+        words = shlex.split(founder.wait_for(r"p2pnode join (.*)\n")[1])
+        assert words[-3:] == ["python", "train.py", "YOUR_ARGUMENTS"]
+        short_names(beside_script("join", "--yes", "--home", b.path, *words[:-3], sys.executable, "train.py"), founder)
         shutil.copy(code / "train.py", code / "copy.py")
         b.config.write_text(b.config.read_text().replace("train.py", "copy.py"))
         before, first = scripts(), Genesis.load(a.genesis)
