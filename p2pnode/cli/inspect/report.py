@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from html import escape
 from pathlib import Path
+from typing import Any
 
 from p2pnode.cli.failures import failure_near, failure_of
 from p2pnode.cli.inspect import (
@@ -229,9 +230,11 @@ def _default_run(home: Home) -> int | None:
 def _load(folder: Path, home: Home) -> tuple[_Data, _Study]:
     summary = NetworkFolder(folder).summary
     if exists(summary):
-        return _testnet(TestnetFolder(folder))
+        data, found = _testnet(TestnetFolder(folder))
+        data["summary"], data["histories"] = _reworded([data["summary"], data["histories"]], without_folders(home))
+        return data, found
     if exists(folder / FILE):
-        return _experiment(folder), _Study()
+        return _reworded(_experiment(folder), without_folders(home)), _Study()
     if (record := read_record(home)).has_result:
         return _site(folder, home)
     genesis = genesis_in(home.genesis) if exists(home.config) and record.state != "running" else None
@@ -256,6 +259,15 @@ def _load(folder: Path, home: Home) -> tuple[_Data, _Study]:
         remedy="name the output folder of one, or the home of one site",
         code="report.no-results",
     )
+
+
+def _reworded(value: Any, change: Callable[[str], str]) -> Any:  # noqa: ANN401  any JSON
+    """Returns the JSON with each text changed, so that no key needs a decision whether it may hold a path."""
+    if isinstance(value, dict):
+        return {key: _reworded(each, change) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [_reworded(each, change) for each in value]
+    return change(value) if isinstance(value, str) else value
 
 
 def _site(folder: Path, home: Home) -> tuple[SiteReportJson, _Study]:

@@ -101,7 +101,7 @@ def site_report(home: Home, estimates: EstimatesJson | None = None, last: LastSt
 
 
 def without_folders(home: Home, config: NodeConfig | None = None) -> Callable[[str], str]:
-    """Shortens each path in a text to its last name. The folders that the home names may have spaces."""
+    """Shortens each path in a text to its last name, and hides that of a table. The home's folders may have spaces."""
     named = () if config is None else (config.table, config.test_table, config.task, config.data_dir)
     files = [home.config, *(home.path / name for name in named if name)]
     known = {str(folder) for file in files for each in (file, file.resolve()) for folder in each.parents}
@@ -110,7 +110,10 @@ def without_folders(home: Home, config: NodeConfig | None = None) -> Callable[[s
     def plain(text: str) -> str:
         for folder in spaced:
             text = text.replace(f"{folder}/", "/")
-        return _FOLDERS.sub("", text)
+        text = _FOLDERS.sub("", text)
+        for table, word in zip(named, ("the table", "the test table"), strict=False):
+            text = re.sub(rf"(?<![\w.-]){re.escape(Path(table).name)}(?![\w-])", word, text) if table else text
+        return text
 
     return plain
 

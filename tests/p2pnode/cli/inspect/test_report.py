@@ -125,6 +125,17 @@ def test_experiment_without_a_metric_reports_its_loss_and_the_share_that_arrived
     assert (cell["metric"], cell["mean"], cell["loss"], cell["reached"]) == (None, None, [1e-4, None], [0.5, None])
 
 
+def test_report_of_a_testnet_names_no_folder(tmp_path):
+    folder = a_testnet(tmp_path / "my runs")
+    proofs = [{"accused": "node6", "fault": "equivocation", "file": f"{folder}/node0/evidence/node6.evidence"}]
+    (folder / "summary.json").write_text(json.dumps(SUMMARY | {"evidence": proofs}))
+    history = folder / "node0/history.json"
+    history.write_text(history.read_text().replace("p2pnode ", f"p2pnode {tmp_path}/genesis.json "))
+    html = report.write(folder).read_text()
+    assert tmp_path.name not in html
+    assert data_of(html)["summary"]["evidence"][0]["file"] == "node6.evidence"
+
+
 def test_command_prints_the_path(tmp_path):
     folder = a_testnet(tmp_path / "run")
     done = CliRunner().invoke(cli.app, ["report", str(folder), "--out", str(tmp_path / "a.html"), "--json"])
