@@ -1,6 +1,9 @@
-"""This module lists all information that leaves a site, in the words that the site's owner agrees to before joining.
+"""Only what this module lists leaves a site. It has the words that the site's owner agrees to before joining.
 
-`disclosures` is the only such list. If a new setting makes a node send anything new, add an entry for it here.
+The rule covers invitations, initial weights, the genesis, messages, reports and exports. A digest of a thing counts as
+that thing. `tests/canaries/listed.py` ties all that a node can send to a topic here, and a test fails on anything
+without one. `scripts/soak canaries` checks in real networks that each topic which is sent is listed, and that no
+record, argument or path leaves.
 """
 
 from collections.abc import Iterator
@@ -294,6 +297,11 @@ def _to_others(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[st
     """Yield the topic and text of each disclosure that involves outsiders or relaying, such as what proxies see."""
     if genesis.vectors == "plain":
         yield "no encryption", "Anyone on the network between two members can read their updates."
+    yield (
+        "files",
+        "Only if you pass them on: an invitation names the files of your code, a report has scores, warnings and "
+        "summaries, and an export has the model. None has a script's arguments or a folder of your data.",
+    )
     yield "traffic", "Relays, proxies and the network see who connects to whom, when, and how many bytes they send."
     if config is not None and config.relay:
         yield "relay", "This node also forwards the encrypted traffic between other members."

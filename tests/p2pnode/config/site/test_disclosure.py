@@ -1,40 +1,24 @@
+import ast
+import re
+from pathlib import Path
+
 import pytest
 
 from p2pnode.config.settings.declaration import Facts
 from p2pnode.config.settings.table import choose
+from p2pnode.config.site import disclosure
 from p2pnode.config.site.disclosure import disclosures, noise_notes
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.network.codec import KINDS
+from p2pnode.network.codec import BODY_KINDS, KINDS
+from p2pnode.node.membership.founding.messages import Reply, Request
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
+from p2pnode.sitedata.description import Description
+from tests.canaries import listed
 
 TABLE = {"target": {"name": "ill", "categories": ["no", "yes"]}, "columns": [{"name": "age"}], "statistics": "agreed"}
 MODEL = {"parameters": 10, "layout": "a" * 64, "start": "b" * 64}
 
-TOPIC_OF_MESSAGE = {
-    "usage": "usage",
-    "described": "description",
-    "round": "updates",
-    "proposal": "updates",
-    **dict.fromkeys(("echo", "certificate", "uncertified header", "header echo", "ready"), "protocol"),
-    **dict.fromkeys(
-        (
-            "want",
-            "have",
-            "available",
-            "pull",
-            "gone",
-            "done",
-            "hello",
-            "entered",
-            "heartbeat",
-            "witness report",
-            "evidence",
-        ),
-        "protocol",
-    ),
-    **dict.fromkeys(("approval", "stop", "wish", "offer", "renewal", "prepare", "commit", "decision"), "protocol"),
-    "rate": "schedule",
-}
+ROOT = Path(__file__).parents[4]
 
 
 def told(recipe="consensus", config=None, vectors="tls", **training):
@@ -44,9 +28,39 @@ def told(recipe="consensus", config=None, vectors="tls", **training):
     return {one.topic: one.text for one in disclosures(genesis, config)}
 
 
-def test_every_kind_of_message_is_disclosed():
-    assert set(KINDS.values()) == set(TOPIC_OF_MESSAGE), "say in `disclosures` what the new message reveals"
-    assert set(TOPIC_OF_MESSAGE.values()) <= set(told(task="own", model=MODEL))
+def topics():
+    """All that any network may list."""
+    yielded = (
+        one.value for one in ast.walk(ast.parse(Path(disclosure.__file__).read_bytes())) if isinstance(one, ast.Yield)
+    )
+    return {one.elts[0].value for one in yielded if isinstance(one, ast.Tuple)}
+
+
+def section_names():
+    text = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "p2pnode/node/rounds").rglob("*.py"))
+    return set(re.findall(r'(?:^    name = |Section\()"(\w+)"', text, re.MULTILINE))
+
+
+@pytest.mark.parametrize(
+    ("sent", "tied"),
+    [
+        ({*KINDS.values(), *BODY_KINDS.values()}, listed.MESSAGES),
+        (section_names(), listed.SECTIONS),
+        (set(Description.model_fields), listed.DESCRIPTION),
+        ({*Request.model_fields, *Reply.model_fields}, listed.FOUNDING),
+    ],
+    ids=["messages", "sections", "description", "founding"],
+)
+def test_all_that_a_node_can_send_has_a_topic_in_the_consent(sent, tied):
+    assert sent == tied.keys(), "say in `disclosures` what the new thing reveals, and enter it in `listed`"
+    assert {topic for each in tied.values() for topic in each} <= topics()
+
+
+def test_page_for_data_protection_has_a_row_for_each_topic():
+    page = (ROOT / "docs/protect/data-protection.md").read_text(encoding="utf-8")
+    rows = {topic for cell in re.findall(r"^\| (.+?) \|", page, re.MULTILINE) for topic in cell.split(", ")}
+    of_options_and_outsiders = {"not masked", "not covered", "no encryption", "traffic", "relay", "dashboard", "files"}
+    assert topics() - rows == of_options_and_outsiders
 
 
 @pytest.mark.parametrize(

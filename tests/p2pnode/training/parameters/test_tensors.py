@@ -15,7 +15,7 @@ from p2pnode.export.trained_model import export_from_home
 from p2pnode.node.rounds.certified.certificate import verify_model
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.tensors import joined, split
-from tests.loops import a_model, homes_for, warnings_of
+from tests.loops import a_model, homes_for
 from tests.raising import raises
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
