@@ -39,7 +39,7 @@ def outside_digests(module: nn.Module, personal: str | None) -> dict[str, str]:
     saved, layers, digests = weights.content(module, {}, None)[0], dict(module.named_modules()), {}
     for path, attribute, tensor in weights.outside(module):
         name = f"{path}.{attribute}".lstrip(".")
-        is_known = type(layers[path]).__module__.startswith("transformers.") or attribute == "_example_input_array"
+        is_known = type(layers[path]).__module__.startswith("transformers.") or name.endswith("example_input_array")
         if not (is_known or tensor.requires_grad or is_personal(name, personal) or weights.is_computed(name, saved)):
             digests[weights.plain_name(name)] = weights.tensor_digest(tensor)
     return digests
