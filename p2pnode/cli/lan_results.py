@@ -21,6 +21,7 @@ from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import exists
 from p2pnode.system.network_name import network_name
+from p2pnode.system.user_text import quoted
 
 
 def results(home: HomeFolder, run: RunNumber = None) -> None:
@@ -33,7 +34,7 @@ def results(home: HomeFolder, run: RunNumber = None) -> None:
     if genesis is None or (found := Runs(Home(home)).of(genesis)) is None:
         raise ConfigError(
             "this run has not begun",
-            remedy=f"start it by `p2pnode run {home}`, or choose an earlier one by --run",
+            remedy=f"start it by `p2pnode run {quoted(home)}`, or choose an earlier one by --run",
             code="results.not-begun",
         )
     out = Home(Path(f"results-{found.number}"))  # The files have the same names as in a home.
@@ -83,7 +84,7 @@ def _copy_proofs(files: Home, out: Home) -> list[str]:
 def _check_of_model(out: Home) -> str:
     """Returns the command that verifies a signed model. For any other, it prints a digest, and returns no command."""
     if exists(out.model_certificate):
-        return f"p2pnode verify-model {out.model} --genesis {out.genesis}"
+        return f"p2pnode verify-model {quoted(out.model)} --genesis {quoted(out.genesis)}"
     with out.model.open("rb") as model:
         digest = file_digest(model, "sha256").hexdigest()
     _print("sha256", f"{digest}: no quorum has signed these weights, so check a copy by `sha256sum`")

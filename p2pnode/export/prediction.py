@@ -23,6 +23,7 @@ from p2pnode.node.rounds.certified.unsigned_parts import remarks
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.system.files import exists
 from p2pnode.system.json_text import finite
+from p2pnode.system.user_text import quoted
 from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.parameters import weights
 from p2pnode.training.tasks import task
@@ -84,7 +85,7 @@ def predict(
     if exists(Home(path).config):
         raise ConfigError(
             f"{path}: a node's home, and not an exported model",
-            remedy=f"name the file that `p2pnode export {path} FILE` writes",
+            remedy=f"name the file that `p2pnode export {quoted(path)} FILE` writes",
             code="model.not-a-model-file",
         )
     if not isinstance(module, nn.Module | None):

@@ -42,6 +42,7 @@ from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import exists, following_umask, is_file
 from p2pnode.system.json_text import finite
 from p2pnode.system.overwriting import is_export, require_replaceable
+from p2pnode.system.user_text import quoted
 from p2pnode.training.devices import resolve_devices
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.parameters import weights
@@ -442,7 +443,7 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
     if name == TABLE_TASK:
         raise ConfigError(
             f"{file}: a model of tables has no test data of its own",
-            remedy=f"p2pnode predict {file} TABLE",
+            remedy=f"p2pnode predict {quoted(file)} TABLE",
             code="model.no-test-data",
         )
     task = _task_of(file, name, data_dir) if text is None else _task_with_data(name, data_dir)

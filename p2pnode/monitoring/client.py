@@ -11,6 +11,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.outputs.status import StatusJson, as_status
 from p2pnode.system.access import require_access
+from p2pnode.system.user_text import quoted
 
 _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 """Uses no proxy, whatever the environment says: the node is on this machine."""
@@ -60,7 +61,10 @@ def _silence(home: Home, cause: object) -> P2PNodeError:
     code = "node.no-answer" if listens else "node.not-running"
     if process is None and not isinstance(cause, TimeoutError):
         text = f"no node answers for {home.path} ({cause})" if listens else f"no node runs for {home.path}"
-        remedy = f"unless `p2pnode runs {home.path}` says that it has finished, start it with `p2pnode run {home.path}`"
+        remedy = (
+            f"unless `p2pnode runs {quoted(home.path)}` says that it has finished, start it with "
+            f"`p2pnode run {quoted(home.path)}`"
+        )
         return NodeNotRunning(text, remedy=remedy, code=code)
     if isinstance(cause, TimeoutError):
         return P2PNodeError(

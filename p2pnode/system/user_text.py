@@ -1,8 +1,10 @@
-"""Makes text from files, paths and peers safe to print, so that its control codes cannot steer a terminal."""
+"""Makes text from files, paths and peers safe to print, so that it cannot steer a terminal or a shell."""
 
 import re
+import shlex
 import sys
 from io import TextIOWrapper
+from pathlib import PurePath
 
 _STEERING = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """This pattern matches the characters that are escaped before they are printed.
@@ -33,3 +35,16 @@ def one_line(text: str) -> str:
     Use this function for a name or value that must not begin a line of its own.
     """
     return printable(text).replace("\n", "\\n")
+
+
+def quoted(word: object) -> str:
+    """Returns a path or a value as one word of a shell. Every value in a printed command needs that, as users paste it.
+
+    A path that begins with a hyphen gets `./` in front, so that it is no flag.
+    """
+    return shlex.quote(f"./{word}" if isinstance(word, PurePath) and str(word).startswith("-") else str(word))
+
+
+def quoted_name(name: str) -> str:
+    """Returns the name of a column as one word of a shell. It always has quotes, which set it apart in a sentence."""
+    return f"'{name}'" if (word := quoted(name)) == name else word

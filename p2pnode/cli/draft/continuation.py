@@ -34,6 +34,7 @@ from p2pnode.storage.homes.kept_models import KeptModels, with_kept_model
 from p2pnode.storage.homes.runs import Run, Runs
 from p2pnode.storage.start_file import StartFile, write_parts
 from p2pnode.system.files import exists
+from p2pnode.system.user_text import quoted
 from p2pnode.training.tasks import registry
 
 if TYPE_CHECKING:
@@ -358,7 +359,7 @@ def _to_continue(home: Home) -> Certified:
             f"--continue: run {model.number} has failed: {Finding.of('run.failed', 'bad', failure).text}",
             remedy=f"{_WITHOUT}. To keep earlier training, give --kept best. Or give --start that run's "
             f"{model.files.sound_model.name}, if it has one, or a file from "
-            f"`p2pnode export {home.path} FILE --run NUMBER`",
+            f"`p2pnode export {quoted(home.path)} FILE --run NUMBER`",
             code="continue.failed-run",
         )
     warn_of_verdicts(model.files)

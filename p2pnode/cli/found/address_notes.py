@@ -12,13 +12,14 @@ from p2pnode.monitoring.situation.advice import address_command
 from p2pnode.network.own_address import foreign_address, foreign_address_in
 from p2pnode.node.membership.founding.homes import has_only_begun_to_join
 from p2pnode.storage.homes.run_files import NAMES
+from p2pnode.system.user_text import quoted
 
 
 def of_founder(card: Member, peers: Iterable[str]) -> list[Finding]:
     """Returns a note if the machine lacks the address that the founder is about to put into its invitations."""
     if (foreign := foreign_address(card.address, peers)) is None:
         return []
-    repeat = f"repeat the command with `--address {foreign.suggestion}`, and send the new lines"
+    repeat = f"repeat the command with `--address {quoted(foreign.suggestion)}`, and send the new lines"
     return [foreign.note(card.name, f"if the address is wrong, press Ctrl-C, {repeat}")]
 
 
@@ -28,7 +29,7 @@ def of_guest(card: Member, founder: Member) -> list[Finding]:
         return []
     remedy = (
         f"if this machine is not {card.name}, press Ctrl-C, and paste its own line. If only the address is wrong, "
-        f"press Ctrl-C, and repeat the command with `--address {foreign.suggestion}`"
+        f"press Ctrl-C, and repeat the command with `--address {quoted(foreign.suggestion)}`"
     )
     return [foreign.note(card.name, remedy)]
 
@@ -64,7 +65,7 @@ def of_joined(home: Home, card: Member, expected: str | None, *, is_final: bool)
     """Returns a note if a site has joined with another address than expected. It can join again until all have."""
     if expected in (None, card.address):
         return []
-    remedy = f"let {card.name} press Ctrl-C, and repeat its command with `--address {expected}`"
+    remedy = f"let {card.name} press Ctrl-C, and repeat its command with `--address {quoted(expected)}`"
     if is_final:
         remedy = f"run {address_command(home.path, card.name, expected)} at every site, each with its own home"
     text = f"{card.name} has joined as {card.where}, and not as {expected}"

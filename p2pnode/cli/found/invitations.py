@@ -42,6 +42,7 @@ from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import genesis_of, listen_for
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.system.files import exists
+from p2pnode.system.user_text import quoted
 
 if TYPE_CHECKING:
     from p2pnode.node.membership.founding.guest import Guest
@@ -372,8 +373,8 @@ def _replaced(home: Home, ticket: Invitation, *, named: bool) -> list[Row]:
     if not named and all(member.public_key != ticket.founder.hex() for member in members):
         raise ConfigError(
             f"{home.path} is the home of another network. {_STILL_VALID}",
-            remedy=f"name a new home by --home FOLDER; or give --home {home.path} to leave that network, and bring "
-            "the home's key and data into this one",
+            remedy=f"name a new home by --home FOLDER; or give --home {quoted(home.path)} to leave that network, "
+            "and bring the home's key and data into this one",
             code="home.other-network",
         )
     which = "the network" if present is None else f"the network of {', '.join(member.name for member in members)}"

@@ -21,6 +21,7 @@ from p2pnode.node.membership.founding.regrouping import Regrouping
 from p2pnode.storage.homes.home_files import copy
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import exists
+from p2pnode.system.user_text import quoted
 
 
 def first_run(home: Home, present: Genesis) -> Genesis | None:
@@ -60,7 +61,8 @@ def propose(applicant: Applicant, present: Genesis, first: Genesis, validity: Va
         if not seating.is_repeated and applicant.has_had(terms.draft):
             raise ConfigError(
                 f"{home.path} has begun the runs that leave a site out of this run",
-                remedy=f"complete them by `p2pnode run {home.path}`; `p2pnode runs {home.path}` lists them",
+                remedy=f"complete them by `p2pnode run {quoted(home.path)}`; `p2pnode runs {quoted(home.path)}` "
+                "lists them",
                 code="proposal.repeats-experiment",
             )
         print_offer(terms.draft, config, [("terms", terms.short_digest)])

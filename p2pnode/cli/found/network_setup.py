@@ -34,6 +34,7 @@ from p2pnode.node.membership.network_creation import (
 from p2pnode.system.files import exists
 from p2pnode.system.network_name import network_name
 from p2pnode.system.overwriting import require_replaceable, safetensors_header
+from p2pnode.system.user_text import quoted
 
 _LOCAL = "127.0.0.1:7000"
 
@@ -173,7 +174,7 @@ def seal(home: options.HomeFolder, passphrase_file: options.PassphraseFile = Non
     path = Home(home).key
     identity = NodeKey.load(path, already_sealed)
     identity.resave(path, passphrase_prompt(passphrase_file, new=True)())
-    answer.print(f"sealed  {path}\nnext    p2pnode run {home}, which asks for the passphrase", soft_wrap=True)
+    answer.print(f"sealed  {path}\nnext    p2pnode run {quoted(home)}, which asks for the passphrase", soft_wrap=True)
 
 
 @commands.command()

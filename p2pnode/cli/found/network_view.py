@@ -36,6 +36,7 @@ from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.storage import proposals as files
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.homes.runs import Runs
+from p2pnode.system.user_text import quoted
 
 KEY_DIGITS = 16
 """Of a new member's public key, for people to compare."""
@@ -161,7 +162,7 @@ class NetworkView:
             ConfigError: for such a run, if the change is not possible, or the home may not enter the next network.
         """
         if self.genesis.is_outdated:
-            remedy = f"train on by `p2pnode next propose {self.home.path} --continue`"
+            remedy = f"train on by `p2pnode next propose {quoted(self.home.path)} --continue`"
             raise ConfigError(
                 f"home {self.home.path}: an earlier release made this network, and it has not been upgraded",
                 remedy=remedy if self.has_finished else "run the node first, which upgrades it",
@@ -212,7 +213,7 @@ class NetworkView:
         print_result({"proposal": digest, "changes": told}, lambda _: text, as_json=as_json)
         if what == "proposed" and missing:
             first = "start this node, and then " * (self.home.lock_owner_pid() is None)
-            approve = f"p2pnode members approve HOME {digest[:SHORT_DIGITS]}"
+            approve = f"p2pnode members approve HOME {quoted(digest[:SHORT_DIGITS])}"
             print_status("[bold]next[/]", f"{first}the others run `{approve}`")
 
     def _during_run(self, finding: Finding, change: ChangeDocument) -> Finding:

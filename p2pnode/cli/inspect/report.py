@@ -65,6 +65,7 @@ from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.overwriting import head, require_replaceable
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
+from p2pnode.system.user_text import quoted
 from p2pnode.testbed.experiments.results import FILE, Record, records_in
 from p2pnode.testbed.experiments.summary import Spread, metric_in
 
@@ -222,7 +223,7 @@ def _default_run(home: Home) -> int | None:
     except NoMainRun as error:
         raise ConfigError(
             f"{home.path}: it is in the run without {error.member}, and does not have the main run",
-            remedy=f"choose a run by --run; `p2pnode runs {home.path}` lists them",
+            remedy=f"choose a run by --run; `p2pnode runs {quoted(home.path)}` lists them",
             code="report.no-main-run",
         ) from error
 

@@ -32,6 +32,7 @@ from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.system.access import DENIED, denial
 from p2pnode.system.network_name import network_name
+from p2pnode.system.user_text import quoted
 from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.training.devices import resolve_devices
 
@@ -203,7 +204,9 @@ class _Examination:
     def _check_key_file(self) -> None:
         mode = stat.S_IMODE(self._home.key.stat().st_mode)
         if mode & 0o077:
-            self._find("key", "bad", f"{self._home.key}: mode {mode:04o}", f"chmod 600 {self._home.key}", about="file")
+            self._find(
+                "key", "bad", f"{self._home.key}: mode {mode:04o}", f"chmod 600 {quoted(self._home.key)}", about="file"
+            )
         else:
             self._find("key", "good", "readable only by its owner", about="file")
 

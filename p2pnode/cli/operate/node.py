@@ -30,6 +30,7 @@ from p2pnode.node.endings.states import DIED
 from p2pnode.outputs.status import StatusJson
 from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
+from p2pnode.system.user_text import quoted
 
 PROBES = {"live": "/healthz", "ready": "/readyz"}
 
@@ -134,7 +135,7 @@ def unpack(
     from p2pnode.storage.homes.moving import unpack as unpack_home
 
     unpack_home(file, Home(home))
-    print_status("[green]unpacked[/]", f"{home}. Adjust its node.toml, then run `p2pnode doctor {home}`")
+    print_status("[green]unpacked[/]", f"{home}. Adjust its node.toml, then run `p2pnode doctor {quoted(home)}`")
 
 
 @commands.command()

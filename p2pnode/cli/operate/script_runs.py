@@ -29,6 +29,7 @@ from p2pnode.node.endings.script import record_script
 from p2pnode.node.endings.states import BY_SIGNAL, STOP_SIGNALS
 from p2pnode.storage.homes.run_sets import RunSequence, stating_its_set
 from p2pnode.system import forced_exit, interrupts
+from p2pnode.system.user_text import quoted
 
 _KILL_AFTER_S = forced_exit.GRACE_S + forced_exit.HUNG_S
 """A node ends its process sooner after SIGTERM. But a script may ignore the signal before or after its training."""
@@ -184,7 +185,7 @@ def _take_runs(home: Home, config: NodeConfig, script: _Script, *, repeats: bool
         worst = worst or code
     _conclude_set(home, config)
     if taken[-1].left_out:
-        print_status("[bold]ended[/]", f"all runs. `p2pnode export {home.path} FILE` writes their models")
+        print_status("[bold]ended[/]", f"all runs. `p2pnode export {quoted(home.path)} FILE` writes their models")
     return worst
 
 

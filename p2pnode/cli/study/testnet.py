@@ -36,6 +36,7 @@ from p2pnode.monitoring.members.words import account_in
 from p2pnode.outputs.summary import SummaryJson
 from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
+from p2pnode.system.user_text import quoted
 from p2pnode.testbed.attacks.registry import (
     POISONS,
     PoisonTarget,
@@ -537,11 +538,15 @@ def _run(
     try:
         return uvloop.run(run())
     except asyncio.CancelledError:
-        resume = f"The script with P2PNODE_HOME={plan.out}/NODE" if plan.script else f"`p2pnode run {plan.out}/NODE`"
+        resume = (
+            f"The script with P2PNODE_HOME={quoted(plan.out)}/NODE"
+            if plan.script
+            else f"`p2pnode run {quoted(plan.out)}/NODE`"
+        )
         if plan.script and plan.values.get("leave_one_out"):
-            resume = f"`p2pnode run {plan.out}/NODE -- {shlex.join(plan.script)}`"
+            resume = f"`p2pnode run {quoted(plan.out)}/NODE -- {shlex.join(plan.script)}`"
         again = f"{resume} continues each; the same command begins anew"
         if plan.relay and (url := load_url(plan.out / FOLDER)) is not None:
-            again += f". The nodes need `p2pnode relay {plan.out / FOLDER} --listen {url.address}`"
+            again += f". The nodes need `p2pnode relay {quoted(plan.out / FOLDER)} --listen {quoted(url.address)}`"
         print_status("[yellow]interrupted[/]", f"{describe_stop(nodes, plan.out)}. {again}")
         raise typer.Exit(EXIT_INTERRUPTED) from None

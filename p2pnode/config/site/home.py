@@ -24,6 +24,7 @@ from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.protocols.header import PeerId
 from p2pnode.system.files import exists, make_folder, replace_file, write_all
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_text
+from p2pnode.system.user_text import quoted
 
 START = "start.safetensors"
 """This is the name of the file with the model's initial weights. It lies beside a genesis that has their digest."""
@@ -214,7 +215,7 @@ class Home(_Folder):
             raise ConfigError(
                 f"home {self.path}: moved into {file}",
                 remedy="run it where you unpacked this file; or, if you did not, unpack it here: `p2pnode unpack "
-                f"{file} {self.path}`",
+                f"{quoted(file)} {quoted(self.path)}`",
                 code="home.moved",
             )
 

@@ -12,6 +12,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.storage.homes.home_files import write
 from p2pnode.system.files import exists
+from p2pnode.system.user_text import quoted
 
 
 def genesis_to_move(home: Home) -> Genesis:
@@ -37,7 +38,7 @@ def relay_to_replace(genesis: Genesis, new: RelayUrl, named: str | None) -> Rela
             remedy="give the next experiment one by `p2pnode next propose HOME --relay URL`",
             code="relay.none-in-network",
         )
-    remedy = f"name the one that moved by --from {' or --from '.join(used)}"
+    remedy = "name the one that moved by " + " or ".join(f"--from {quoted(one)}" for one in used)
     if named is None:
         if len(used) > 1:
             raise ConfigError(f"the network has {len(used)} relays", remedy=remedy, code="relay.ambiguous")

@@ -15,6 +15,7 @@ from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.proposals import approve, approved
 from p2pnode.system.files import exists
 from p2pnode.system.network_name import network_name
+from p2pnode.system.user_text import quoted
 
 
 def upgrade(home: Home, genesis: Genesis, log: Log) -> Genesis:
@@ -63,8 +64,8 @@ def _require_saved(home: Home, genesis: Genesis) -> None:
         raise ConfigError(
             f"home {home.path}: its node has crashed, and an upgrade would lose the rounds {min(rounds) + 1} to "
             f"{max(rounds) + 1}, whose privacy budget is spent",
-            remedy=f"with the release that began the run, start `p2pnode run {home.path}`, and stop it by Ctrl-C "
-            "once it has reached that round. Then start it with this release",
+            remedy=f"with the release that began the run, start `p2pnode run {quoted(home.path)}`, and stop it by "
+            "Ctrl-C once it has reached that round. Then start it with this release",
             code="run.unsaved-private-rounds",
         )
 

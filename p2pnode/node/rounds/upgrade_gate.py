@@ -19,6 +19,7 @@ from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.gate import Objection
 from p2pnode.protocols.rounds.plan import OPENING, TRAINING
 from p2pnode.storage.round_log import Forgotten
+from p2pnode.system.user_text import quoted
 
 REPEATED_ROUNDS_MAX = 16
 """The most rounds that a member agrees to compute again. After a crash, a peer's checkpoint may be that much older."""
@@ -27,8 +28,8 @@ REPEATED_ROUNDS_MAX = 16
 def new_run_from(home: Path) -> str:
     """Returns the words for the two commands by which a run goes on if its upgrade cannot."""
     return (
-        f"runs `p2pnode export {home} model.safetensors` and `p2pnode next propose {home} --start model.safetensors`, "
-        "which goes on from that model in a new run"
+        f"runs `p2pnode export {quoted(home)} model.safetensors` and `p2pnode next propose {quoted(home)} "
+        "--start model.safetensors`, which goes on from that model in a new run"
     )
 
 

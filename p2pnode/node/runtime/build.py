@@ -54,6 +54,7 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
+from p2pnode.system.user_text import quoted
 from p2pnode.training.learner import Learner
 from p2pnode.training.tasks.task import Task
 
@@ -126,8 +127,8 @@ def build_node(
     if member.genesis.is_outdated:
         raise ConfigError(
             f"home {home.path}: an earlier release has finished this run, so no node can train it again",
-            remedy=f"take its model by `p2pnode export {home.path} FILE`, or begin the next run by `p2pnode next "
-            f"propose {home.path} --continue`",
+            remedy=f"take its model by `p2pnode export {quoted(home.path)} FILE`, or begin the next run by "
+            f"`p2pnode next propose {quoted(home.path)} --continue`",
             code="run.finished-earlier",
         )
     choose_threads(member, of_a_script=script is not None)

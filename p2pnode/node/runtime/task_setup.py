@@ -31,6 +31,7 @@ from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.files import exists
 from p2pnode.system.start_directory import located
+from p2pnode.system.user_text import quoted
 from p2pnode.training.minibatches import require_batch
 from p2pnode.training.notices import seem_trained
 from p2pnode.training.optimizers.common_epoch import CommonEpoch
@@ -209,7 +210,7 @@ def site_task(
         if given is not None or config.task is not None:
             raise ConfigError(
                 f"task: {home.genesis} is of tables, without code",
-                remedy=f"p2pnode run {home.path}",
+                remedy=f"p2pnode run {quoted(home.path)}",
                 code="task.given-for-tables",
             )
         task = table_task(home, genesis, config)
@@ -346,9 +347,9 @@ def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
     if needs_code(genesis, config) and is_name_of_script(name):
         raise ConfigError(
             f"{home.genesis}: a script trains this network's model, and this command lacks the model's code",
-            remedy=f"start the node by `p2pnode run {home.path} -- python SCRIPT`. To use the model without the "
-            "script, add --task FILE.py:NAME, where NAME is a p2pnode.task(model, data, loss). For `export`, NAME may "
-            "be the model alone",
+            remedy=f"start the node by `p2pnode run {quoted(home.path)} -- python SCRIPT`. To use the model without "
+            "the script, add --task FILE.py:NAME, where NAME is a p2pnode.task(model, data, loss). For `export`, NAME "
+            "may be the model alone",
             code="task.code-not-given",
         )
     if needs_code(genesis, config):
@@ -356,7 +357,7 @@ def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
             f"task = {name!r}: {home.genesis} names a task that is not built in, and this home lacks its code",
             remedy=f'add --task FILE.py:NAME, or task = "FILE.py:NAME" to {home.config}, where NAME is a '
             "p2pnode.task(model, data, loss); or run the node by p2pnode.fit, or by your script with P2PNODE_HOME"
-            + f", as `p2pnode run {home.path} -- python SCRIPT` does for each run"
+            + f", as `p2pnode run {quoted(home.path)} -- python SCRIPT` does for each run"
             * genesis.leave_one_out,
             code="task.code-not-given",
         )

@@ -16,6 +16,7 @@ from p2pnode.sitedata.tables.schema.likely_designs import design_note
 from p2pnode.sitedata.tables.schema.missing_codes import written
 from p2pnode.sitedata.tables.schema.survey import Survey
 from p2pnode.sitedata.wording import counted, listed
+from p2pnode.system.user_text import quoted_name
 
 ROWS_PER_UNLISTED = 10
 """A column without listed categories is refused if it has so many rows for each of its different texts."""
@@ -101,7 +102,9 @@ def _delayed_entry(values: Values, schema: DataSchema, rows: Numbers) -> Iterato
             continue
         cells = features[key] if key in features else _unused_entries(values, name, times)
         if cells is not None and may_be_entry(name, cells, times, len(names)):
-            ignore = f". If it is not known at the start, add --ignore {name!r}, or remove it from the schema"
+            ignore = (
+                f". If it is not known at the start, add --ignore {quoted_name(name)}, or remove it from the schema"
+            )
             yield (
                 f"{values.cells.path}: column {name!r} stays within the follow-up time {schema.time.name!r}, so it may "
                 "be a time of entry. This Cox model counts each row as at risk from time 0, so delayed entry biases "

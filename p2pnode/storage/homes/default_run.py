@@ -8,6 +8,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.run_sets import main_run
+from p2pnode.system.user_text import quoted
 
 
 class NoMainRun(ConfigError):
@@ -31,8 +32,8 @@ def default_run(home: Home) -> int | None:
     if (main := main_run(home, genesis)) is None:
         error = NoMainRun(
             f"{home.path}: its present run leaves {genesis.left_out.member} out, and it does not have the main run",
-            remedy=f"take the network's model from another site, or choose a run by --run; `p2pnode runs {home.path}` "
-            "lists them",
+            remedy=f"take the network's model from another site, or choose a run by --run; "
+            f"`p2pnode runs {quoted(home.path)}` lists them",
         )
         error.member = genesis.left_out.member
         raise error

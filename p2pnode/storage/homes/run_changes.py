@@ -22,6 +22,7 @@ from p2pnode.storage.homes.run_index import Entry, Index
 from p2pnode.storage.homes.runs import Run, Runs
 from p2pnode.storage.signer import signed_networks
 from p2pnode.system.files import exists, sync
+from p2pnode.system.user_text import quoted
 
 _SETTINGS_OF_A_RUN = ("task", "table", "test_table", "data_dir")
 """These entries of `node.toml` say what a run trains on, so they must be the same when the home returns to the run."""
@@ -188,11 +189,11 @@ def _require_resumable(runs: Runs, genesis: Genesis) -> None:
             cause = f"its files are missing from {run.folder}"
         export = ""
         if run is not None and exists(run.files.model):
-            export = f"take its model by `p2pnode export {home.path} FILE --run {run.number}`; "
+            export = f"take its model by `p2pnode export {quoted(home.path)} FILE --run {run.number}`; "
         raise ConfigError(
             f"{home.genesis}: this node has signed in this run, so it cannot begin it again, and {cause}",
             remedy=f"{export}to repeat the experiment, make a genesis with another --seed; if the peers still train, "
-            f"take their model by `p2pnode runs {home.path} --rejoin`",
+            f"take their model by `p2pnode runs {quoted(home.path)} --rejoin`",
             code="home.run-not-resumable",
         )
     if run is not None:
@@ -234,8 +235,8 @@ def _require_not_outrun(run: Run, genesis: Genesis) -> None:
         raise ConfigError(
             f"{home.genesis}: it ends at step {steps}, but run {run.number} went on to step {step} with a later "
             "genesis",
-            remedy=f"copy {run.kept.genesis} over it. `p2pnode export {home.path} FILE --run {run.number} --step "
-            f"{steps}` gives the earlier model, if this node finished it",
+            remedy=f"copy {run.kept.genesis} over it. `p2pnode export {quoted(home.path)} FILE --run {run.number} "
+            f"--step {steps}` gives the earlier model, if this node finished it",
             code="genesis.superseded",
         )
 

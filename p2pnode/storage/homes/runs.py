@@ -19,6 +19,7 @@ from p2pnode.storage.homes.run_files import NAMES, about, files_in, genesis_in, 
 from p2pnode.storage.homes.run_index import Entry, Index
 from p2pnode.storage.signer import signed_networks
 from p2pnode.system.files import exists
+from p2pnode.system.user_text import quoted
 
 
 @dataclass(frozen=True)
@@ -212,7 +213,7 @@ class Runs:
         numbers = [f"{option} {run.number}" for run in self.all if not run.entry.deleted]
         if not numbers:
             return "run the node first"
-        return f"choose {' or '.join(numbers[-3:])}; `p2pnode runs {self.home.path}` lists the runs"
+        return f"choose {' or '.join(numbers[-3:])}; `p2pnode runs {quoted(self.home.path)}` lists the runs"
 
 
 def _outdated(index: Index, home: Home, at_top: list[Path]) -> bool:

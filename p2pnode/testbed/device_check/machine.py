@@ -10,6 +10,7 @@ import torch
 
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
+from p2pnode.system.user_text import quoted
 from p2pnode.training.devices import CPU, gpus, resolve_devices, widest_float
 
 _HIDING = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
@@ -24,7 +25,7 @@ def find_gpus(names: str) -> tuple[list[torch.device], list[Finding]]:
     stack = Finding("versions", "good", _stack(), about="of torch")
     if not (present := gpus()):
         return [], [stack, _no_gpu()]
-    remedy = f"name one of {', '.join(map(str, present))}, as in `p2pnode doctor --device {present[0]}`"
+    remedy = f"name one of {', '.join(map(str, present))}, as in `p2pnode doctor --device {quoted(present[0])}`"
     try:
         devices = resolve_devices(names)
     except ConfigError as error:

@@ -16,6 +16,7 @@ from p2pnode.config.data_schema import MAGNITUDE_MAX, Column, value_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.tables.reading.cells import MISSING, NO_NUMBER, Cells
 from p2pnode.sitedata.wording import listed
+from p2pnode.system.user_text import quoted_name
 
 type DecimalMark = Literal["point", "comma"]
 
@@ -199,7 +200,7 @@ class Values:
         return ConfigError(
             f"{self.cells.place(name, index)} is not a number with a decimal "
             f"{decimal}{f'; nor are {listed(further)}' if further else ''}",
-            remedy=f"{remedy}. If the column holds codes, add --categories {name!r}",
+            remedy=f"{remedy}. If the column holds codes, add --categories {quoted_name(name)}",
             code="table.not-a-number",
         )
 

@@ -27,6 +27,7 @@ from p2pnode.sitedata.tables.schema.outcome_columns import NamedTarget, event_co
 from p2pnode.sitedata.tables.schema.sharing import PATIENTS_MIN
 from p2pnode.sitedata.tables.schema.survey import FEW, Survey
 from p2pnode.sitedata.wording import counted, listed
+from p2pnode.system.user_text import quoted, quoted_name
 
 CATEGORIES_MAX = 50
 """A text column with more distinct values than this is taken for names or free text, and is left out of the
@@ -179,8 +180,8 @@ class ColumnInference:
         elif survey.are_numbers and not chosen and len(column.categories) > 2:
             self.notes.append(
                 f"the target {name!r} has {len(column.categories)} whole numbers, taken as classes. For two classes "
-                f"write --target '{name}>{column.categories[0]}'; for counts add --counts; for a regression "
-                "remove its categories from the schema"
+                f"write --target {quoted(f'{name}>{column.categories[0]}')}; for counts add --counts; for a "
+                "regression remove its categories from the schema"
             )
         return column
 
@@ -204,7 +205,7 @@ class ColumnInference:
                 raise ConfigError(
                     f"{file.cells.path}: no column {name!r}, which {survey.files[0].cells.path} has",
                     remedy="give it the same name in all files, add it with empty cells, or leave it out by --ignore "
-                    f"{name!r}",
+                    f"{quoted_name(name)}",
                     code="schema.column-not-in-all-tables",
                 )
         column = self._numbers(survey) if survey.are_numbers and key not in self._chosen else self._categories(survey)

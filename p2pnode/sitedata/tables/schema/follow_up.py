@@ -9,6 +9,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.schema import pitfalls
 from p2pnode.sitedata.tables.schema.survey import FEW, Survey
+from p2pnode.system.user_text import quoted_name
 
 _MOST = 0.9
 _OFTEN = 0.1
@@ -124,8 +125,8 @@ def other_time(survey: Survey, column: Column, cells: Numbers, time: Column, tim
         return None
     return (
         f"column {column.name!r} goes so closely with {time.name!r} that it may be another time of the follow-up. If "
-        f"it is not known at the start, add --ignore {column.name!r}, and also ignore the column of its event. If it "
-        "is the time of entry, give the time since entry as --time"
+        f"it is not known at the start, add --ignore {quoted_name(column.name)}, and also ignore the column of its "
+        "event. If it is the time of entry, give the time since entry as --time"
     )
 
 
@@ -139,5 +140,5 @@ def same_within_sites(survey: Survey, cells: Numbers) -> str | None:
         return None
     return (
         f"column {survey.name!r} has one value in each table. A Cox model compares patients only within a site, so the "
-        f"hazard ratio stays 1 whatever the true effect is. Add --ignore {survey.name!r}"
+        f"hazard ratio stays 1 whatever the true effect is. Add --ignore {quoted_name(survey.name)}"
     )

@@ -16,6 +16,7 @@ from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.schema import people
 from p2pnode.sitedata.tables.schema.sharing import PLAIN
 from p2pnode.sitedata.tables.schema.survey import DATE, FEW, Survey
+from p2pnode.system.user_text import quoted_name
 
 _PERSON = "patient(en)?|pat|pt|u?subj(ect)?|participant|proband|person|client|customer|member|user|student|employee"
 _NUMBER = "id|ident(ifier)?|nr|no|num|numm?[be]?er|code|key"
@@ -198,9 +199,9 @@ def doubt(survey: Survey) -> str | None:
     elif kind is None and _numbers_patients(survey):
         return (
             f"column {survey.name!r} counts as a quantity, but may number patients with several rows. If so, add "
-            f"--group {survey.name!r}"
+            f"--group {quoted_name(survey.name)}"
         )
-    remedy = f"If it is no measurement, add --ignore {survey.name!r}"
+    remedy = f"If it is no measurement, add --ignore {quoted_name(survey.name)}"
     return kind and f"column {survey.name!r} counts as a quantity, but looks like {kind}. {remedy}"
 
 

@@ -8,6 +8,7 @@ import pyarrow as pa
 
 from p2pnode.sitedata.tables.reading.values import matching
 from p2pnode.sitedata.tables.schema.survey import FEW, Survey
+from p2pnode.system.user_text import quoted_name
 
 _WORD = r"(\p{Lu}'|Ma?c)?\p{Lu}\p{Ll}+(-\p{Lu}\p{Ll}+)?"
 _FULL_NAME = (
@@ -119,7 +120,7 @@ def doubt(survey: Survey, categories: Collection[str]) -> str | None:
         return None
     return (
         f"column {survey.name!r}: all members will see its values, which may be people's names. If they are, add "
-        f"--ignore {survey.name!r}"
+        f"--ignore {quoted_name(survey.name)}"
     )
 
 

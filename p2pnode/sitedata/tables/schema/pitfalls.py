@@ -14,6 +14,7 @@ from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.schema.missing_codes import codes_in_files
 from p2pnode.sitedata.tables.schema.survey import FEW, Survey
 from p2pnode.sitedata.wording import listed
+from p2pnode.system.user_text import quoted_name
 
 _ROWS_MIN = 20
 _CHANCE = 1e-9
@@ -170,7 +171,7 @@ def leak(column: Column, cells: Numbers, target: Column, truth: Numbers) -> str 
     how = _leak_of_classes(column, cells, truth.astype(int), target) if target.classes else _leak(column, cells, truth)
     return how and (
         f"column {column.name!r} may give away the target {target.name!r}: {how}. If it is not known when you "
-        f"predict, add --ignore {column.name!r}"
+        f"predict, add --ignore {quoted_name(column.name)}"
     )
 
 
