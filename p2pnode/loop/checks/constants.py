@@ -17,6 +17,7 @@ _OF_SPECTRAL_NORM = re.compile(r".*\bparametrizations\.\w+\.\d+\._[uv]")
 
 class ChangedConstants(Check):
     def require_whole_model(self) -> None:
+        self.model.shards.reshard()  # A last validation may have left gathered weights in the place of the shards.
         self.changes.note_constants()
         if not (drifting := [name for name in self.changes.drifting if not self.model.is_personal(name)]):
             return
