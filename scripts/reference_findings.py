@@ -92,7 +92,10 @@ _BLOCKS: list[str | list[Row]] = [
             "start.chosen",
             "the initial weights are a certified or a kept model of this home; under masks, the proposer chose them",
         ),
-        ("masks.same-start", "the [sums of two runs](../limits.md#secure-aggregation) may reveal an update"),
+        (
+            "masks.same-start",
+            "the [first sums of two runs](../specification/secure-aggregation.md#secrecy) would reveal an update",
+        ),
         (
             "leave-one-out.other-main-run",
             "the network [leaves a site out](../protect/leave-one-out.md), but does not begin the set of a run of "

@@ -1,4 +1,4 @@
-"""Lets a member set conditions of its own on the updates that count in a round. Only an upgraded network has any.
+"""Lets a member set conditions of its own on the updates that count in a round. Most networks have none.
 
 A member lists and prepares only updates that meet its conditions. Any two quorums share an honest member, so a decision
 meets the conditions of at least one honest member of every quorum. Conditions can delay a round, but cannot split it.

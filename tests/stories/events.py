@@ -311,6 +311,7 @@ def _refused(world, terms, refused, jobs, *, expected=False):
     world.tell("refused")
     for job in refused:
         caused = against_policy(job.site.state.policy, terms) or against_budget(job.site, terms) or not terms.possible
+        caused = caused or (terms.masks and "[masks.same-start]" in job.text and world.terms != terms)
         require(job.code == EXIT_SETTINGS and (caused or expected), CAUSE, f"{job.site.name} has none", *jobs)
     for job in jobs:
         same = job.site.read().get("genesis.json") == job.before.get("genesis.json")

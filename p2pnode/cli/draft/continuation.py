@@ -7,6 +7,7 @@ site can make the same bytes, and compare their digest with an offer before it d
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, ClassVar
 
@@ -25,7 +26,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import Terms
-from p2pnode.node.repetition import has_only_masks, later_round
+from p2pnode.node.repetition import has_only_masks, require_same_sum
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.storage.homes import run_files
 from p2pnode.storage.homes.best_round import best_round
@@ -68,12 +69,12 @@ class Certified:
         return f"the certified model of run {self.number}"
 
     @property
-    def began_a_round(self) -> bool:
-        """Whether the sites may have sent updates from this model."""
-        chosen = best_round(run_files.about(self.files.result))
-        if chosen is None:
-            return self.extended or self.genesis.keep_best
-        return self.extended or chosen < self.genesis.training.steps
+    def trained_on_in(self) -> int | None:
+        """The step in which the sites may have sent updates from this model, or None if they have sent none."""
+        chosen, steps = best_round(run_files.about(self.files.result)), self.genesis.training.steps
+        if chosen is not None and chosen < steps:
+            return chosen
+        return steps if self.extended or (chosen is None and self.genesis.keep_best) else None
 
     def start(self, *, marked: bool = True, with_data: bool = False) -> Iterator[bytes | memoryview]:
         """The initial weights of a run that continues it, piece by piece.
@@ -154,6 +155,10 @@ class Kept(Certified):
     @property
     def name(self) -> str:
         return f"the model after {self.step} steps of run {self.number}"
+
+    @property
+    def trained_on_in(self) -> int | None:
+        return self.step if self.extended else None
 
     def _own_weights(self) -> dict[str, Tensor]:
         from p2pnode.training.parameters.start_weights import Start
@@ -275,7 +280,8 @@ def is_continued(start: Path) -> bool:
 
 
 def start_notes(home: Home, terms: Terms) -> list[Finding]:
-    """What a site's owner should know of an offer's initial weights."""
+    """What a site's owner should know of an offer's initial weights. It also calls `guard_first_sum`."""
+    guard_first_sum(home, terms)
     draft = terms.draft
     if draft.training.model is None:
         return []
@@ -287,10 +293,10 @@ def start_notes(home: Home, terms: Terms) -> list[Finding]:
         if (failure := failure_of(own.files)) is not None:
             text = f"{text}. That run has failed: {Finding.of('run.failed', 'bad', failure).text}"
             found = Finding("start.certified", "note", text, f"unless that model is sound, propose anew and {_WITHOUT}")
-        return [found, *repetition_notes(home, terms)]
+        return [found]
     if (kept := next((model for model in _kept_models(home) if _is_offered(model, terms)), None)) is not None:
         text = f"this continues {kept.name}, which this home has kept too"
-        return [Finding("start.kept", "good", text), *repetition_notes(home, terms)]
+        return [Finding("start.kept", "good", text)]
     if not draft.recipe.secure_aggregation:
         return []
     return [
@@ -304,14 +310,12 @@ def start_notes(home: Home, terms: Terms) -> list[Finding]:
     ]
 
 
-def repetition_notes(home: Home, terms: Terms) -> list[Finding]:
-    """A note if a masked run begins with a model that was not the last of its run."""
-    if terms.draft.training.model is None or not has_only_masks(terms.draft):
-        return []
-    for models in certified_models(home), _kept_models(home):
-        if offered := [model for model in models if _is_offered(model, terms)]:
-            return [later_round(model.number) for model in offered if model.began_a_round][:1]
-    return []
+def guard_first_sum(home: Home, terms: Terms) -> None:
+    """Calls `require_same_sum` if a masked run begins with a model from which an earlier run has trained on."""
+    if terms.draft.training.model is not None and has_only_masks(terms.draft) and exists(home.key):
+        for model in chain(certified_models(home), _kept_models(home)):
+            if (step := model.trained_on_in) is not None and _is_offered(model, terms):
+                require_same_sum(home, model.genesis, step, terms.draft)
 
 
 def _is_offered(model: Certified, terms: Terms) -> bool:

@@ -151,7 +151,7 @@ def propose(
         notes = admit(applicant.home, changed, draft)
         inheritance.note_shares(present, draft, given, script=bool(script))
         terms = founding.stage_terms(applicant, seating.terms, spec, chosen)
-        notes = [*notes, *continuation.repetition_notes(applicant.home, terms)]
+        continuation.guard_first_sum(applicant.home, terms)
         if (memory := seating.memory(terms)).final is None:
             _require_new(applicant, terms.draft, moves=bool(regrouping.relays))
         founding.check_own(applicant, terms.draft, changed, plan)

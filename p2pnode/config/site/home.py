@@ -92,6 +92,9 @@ class Home(_Folder):
         "privacy.json",
         "The noise of each private run, and hashes of the rows that it trained on, JSON. Keep it with the journal.",
     )
+    masked_sums = _File(
+        "masked-sums.json", "The members in the sums of each masked run, JSON. Keep it with the journal."
+    )
     checkpoint = _RunFile("checkpoint.safetensors", "Model, optimizer and step, from which the node resumes.")
     model = _RunFile("model.safetensors", "The weights by name of a script's or a certified run, for `p2pnode export`.")
     model_certificate = _RunFile("model.safetensors.certificate", "A quorum's signatures on the final model, JSON.")

@@ -1,10 +1,10 @@
-"""Sets a member's conditions on the rounds of an upgraded run, so that it loses no work and reveals no update.
+"""Sets a member's conditions on the rounds of an upgraded or repeated run, so that it loses no work and hides updates.
 
 * The run goes on from a state that is little older than the member's own. Otherwise a Byzantine member could vouch for
   the state of a site that has upgraded early, and undo all rounds since.
-* A masked round that is computed again sums the same members as before. Otherwise the difference of the two sums would
-  reveal an update. For the same reason, a member with masks never goes back: its optimizer has moved on, so its update
-  alone would differ.
+* A masked round that is computed again sums the same members as before, and so does the first round of a run that
+  begins like an earlier one. Otherwise the difference of the two sums would reveal an update. For the same reason, a
+  member with masks never goes back: its optimizer has moved on, so its update alone would differ.
 """
 
 from collections.abc import Mapping, Sequence
@@ -34,11 +34,11 @@ def new_run_from(home: Path) -> str:
 
 
 class UpgradeGate:
-    """The `Gate` of a member whose run an earlier release has begun.
+    """The `Gate` of a member whose run an earlier release has begun, or whose masked run begins like an earlier one.
 
     Args:
         step: the step of the member's checkpoint.
-        summed: the members whose masked updates may have been summed before the upgrade, by step. It is None if the
+        summed: the members whose masked updates may have been summed before, by step. It is None if the
             network has no masks, or if its noise protects each sum.
         log: has the payloads of the present round.
         home: the member's home, for messages.
@@ -63,6 +63,12 @@ class UpgradeGate:
         summed = self._summed.get(slot.step) if slot.exchange == TRAINING else None
         if summed is None or set(summed) == {self._names[origin] for origin in updates}:
             return None
+        if not slot.step and not self._genesis.is_upgrade:
+            return Objection(
+                "an earlier run may have trained from this model, and has summed the masked updates of "
+                f"{', '.join(summed)}. A first sum of other sites would reveal an update",
+                "start these sites. Or else begin with its last model, as by `p2pnode next propose --continue`",
+            )
         return Objection(
             f"before the upgrade, round {slot.step + 1} has summed the masked updates of {', '.join(summed)}. A sum of "
             "other sites would reveal an update",

@@ -1,106 +1,143 @@
-"""A masked run gets a note if it begins like an earlier one. What the models really are decides, not the seed."""
+"""A masked run that may begin like an earlier one sums the same members first, or is refused."""
 
+import asyncio
 import random
-from dataclasses import asdict
-from functools import partial
+from itertools import combinations
 
 import pytest
-import torch
+import uvloop
 
-from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.admission import findings
 from p2pnode.node.membership.network_creation import genesis_of
-from p2pnode.node.runtime.build import open_run
-from p2pnode.sitedata.tables.task import table_module
+from p2pnode.node.repetition import SumRecorder, repeated_sum, require_same_sum
+from p2pnode.node.rounds.masked.work import MaskedWork
+from p2pnode.node.runtime.build import build_node
+from p2pnode.protocols.rounds import sequence
 from p2pnode.storage.homes.run_changes import delete, replace_genesis
-from p2pnode.training.parameters import weights
-from p2pnode.training.tasks.task import initial
-from tests.loopback import LogBook, found_network
-from tests.running_nodes import take_steps
+from p2pnode.storage.homes.runs import Runs
+from tests.loopback import LogBook, found_network, until
+from tests.nodes.test_rounds import run_beside
+from tests.raising import raises
+from tests.running_nodes import make, take_steps
 
 MASKED = {"name": "consensus", "secure_aggregation": True}
-TRAINING = {"task": "digits", "steps": 4, "local_batch": 50, "momentum": 0.0, "lr": 0.05}
+TRAINING = {"task": "digits", "steps": 2, "local_batch": 50, "momentum": 0.0, "lr": 0.05}
 CODE = "masks.same-start"
 
 
-def following(first, seed, recipe=MASKED, **training):
-    values = {"seed": seed, "f": 0, "recipe": recipe, "training": TRAINING | training}
-    return genesis_of(values, [member.model_dump() for member in first.members])
+def following(members, seed, f=0, recipe=MASKED, **training):
+    values = {"seed": seed, "f": f, "recipe": recipe, "training": TRAINING | training}
+    return genesis_of(values, [member.model_dump() for member in members])
 
 
-def notes(home, genesis):
-    return [one for one in findings(home, NodeConfig.load(home.config), genesis) if one.code == CODE]
+def own_model(start):
+    return {"task": "own", "model": {"parameters": 5, "layout": "0" * 64, "start": start * 64}}
 
 
-def run(home, genesis, steps=1):
+def refusals(home, genesis):
+    found = findings(home, NodeConfig.load(home.config), genesis)
+    return [one.text for one in found if (one.code, one.verdict) == (CODE, "bad")]
+
+
+def run(home, genesis):
+    """As an earlier release, which kept no record of its sums."""
     replace_genesis(home, genesis, None)
-    take_steps(home, genesis, steps)
+    take_steps(home, genesis, 1)
 
 
-def of_tables(first, seed, model="linear", names="xyz", trained=None):
-    """A genesis, and what its first model predicts. `trained` is the bias of given weights; 0 is untrained."""
-    columns = [{"name": name, "centre": 0.0, "scale": 1.0} for name in names]
-    values = {"statistics": "schema", "columns": columns, "target": {"name": "ill", "categories": ["n", "y"]}}
-    schema = DataSchema.model_validate(values).with_model(model)
-    module, training = initial(partial(table_module, schema), seed), {"task": "table", "data": schema.model_dump()}
-    if trained is not None:
-        module[-1].bias.data[0] = trained
-        scaling = {"centre": [0.0] * len(names), "scale": [1.0] * len(names)}
-        training["model"] = asdict(weights.fingerprint(module)) | {"scaling": scaling}
-    return following(first, seed, **training), module(torch.ones(len(names))).tolist()
+def test_no_two_sums_from_one_model_differ_by_few_members(tmp_path):
+    everyone, (home, *_) = found_network(tmp_path, 7, recipe=MASKED)
+    accepted = refused = 0
+    for seed in range(30):
+        home.masked_sums.unlink(missing_ok=True)
+        draw, sums = random.Random(seed), {"a": set(), "b": set()}
+        for number in range(1, 7):
+            members, start = everyone.members[: draw.choice([5, 6, 7])], draw.choice("ab")
+            genesis = following(members, number, f := draw.choice([0, 1]), **own_model(start))
+            if refusals(home, genesis):
+                assert sums[start]
+                refused += 1
+                continue
+            names = [member.name for member in members]
+            summed = repeated_sum(Runs(home), genesis, ()) or draw.sample(names, len(names) - draw.randint(0, f))
+            assert len(names) - f <= len(set(summed) & set(names)) == len(summed)
+            SumRecorder(home, genesis, is_new=True)(0, sorted(map(names.index, summed)))
+            accepted += bool(sums[start])
+            sums[start].add(frozenset(summed))
+            assert all(len(one ^ other) >= 3 for one, other in combinations(sums[start], 2))
+    assert min(accepted, refused) > 20
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(8))
-def test_note_comes_exactly_if_a_run_that_sent_updates_began_with_the_same_predictions(tmp_path, seed):
-    draw, (first, (home, *_)), sent = random.Random(seed), found_network(tmp_path, 3, recipe=MASKED), []
-    for number in range(1, 9):
-        untrained = {"model": draw.choice(["linear", "mlp"]), "names": draw.choice(["xyz", "zx"])}
-        genesis, predicts = of_tables(first, number, **draw.choice([untrained, {"trained": draw.randint(1, 3)}]))
-        assert bool(notes(home, genesis)) == (predicts in sent)
-        run(home, genesis, steps := draw.choice([0, 1, 1]))
-        sent += [predicts] * steps
+@pytest.mark.parametrize(("seed", "start", "refused"), [(2, "a", True), (2, "b", False), (1, "b", True)])
+def test_own_code_that_seeds_itself_is_a_repetition(tmp_path, seed, start, refused):
+    first, (home, *_) = found_network(tmp_path, 4, recipe=MASKED)
+    run(home, following(first.members, 1, **own_model("a")))
+    assert bool(refusals(home, following(first.members[:3], seed, **own_model(start)))) == refused
 
 
-def test_continuing_with_the_untrained_model_is_a_repetition(tmp_path):
-    first, (home, *_) = found_network(tmp_path, 3, recipe=MASKED)
-    run(home, of_tables(first, 1)[0])
-    assert [len(notes(home, of_tables(first, 2, trained=bias)[0])) for bias in (0, 1)] == [1, 0]
-
-
-@pytest.mark.parametrize(("seed", "start", "noted"), [(2, "a", True), (2, "b", False), (1, "b", True)])
-def test_own_code_that_seeds_itself_is_a_repetition(tmp_path, seed, start, noted):
-    def own(seed, start):
-        return following(first, seed, task="own", model={"parameters": 5, "layout": "0" * 64, "start": start * 64})
-
-    first, (home, *_) = found_network(tmp_path, 3, recipe=MASKED)
-    run(home, own(1, "a"))
-    assert bool(notes(home, own(seed, start))) == noted
-
-
-def test_note_outlasts_the_deletion_of_the_run_and_names_no_seed_as_remedy(tmp_path):
-    first, (home, *_) = found_network(tmp_path, 3, recipe=MASKED)
+def test_record_outlasts_the_deletion_of_its_run_and_binds_only_masked_runs(tmp_path):
+    first, (home, *_) = found_network(tmp_path, 4, recipe=MASKED)
     run(home, first)
+    SumRecorder(home, first, is_new=True)(0, range(4))
     delete(home, 1)
-    following(first, 1).save(home.genesis)
-    (note,) = notes(home, following(first, 1))
-    assert ("run 1" in note.text, "Only --privacy" in note.text, "seed" in note.remedy) == (True, True, False)
-    assert not notes(home, following(first, 1, {"name": "consensus"}))
+    following(first.members, 1).save(home.genesis)
+    (text,) = refusals(home, following(first.members[:3], 1))
+    assert "its sum had node3" in text
+    assert not refusals(home, following(first.members[:3], 1, recipe={"name": "consensus"}))
+
+
+def test_run_that_summed_nothing_binds_no_later_one(tmp_path):
+    first, (home, *_) = found_network(tmp_path, 4, recipe=MASKED)
+    SumRecorder(home, first, is_new=True)
+    run(home, first)
+    assert not refusals(home, following(first.members[:3], 1))
+
+
+def test_masks_do_not_hide_a_newcomer_among_updates_that_were_readable(tmp_path):
+    first, (home, *_) = found_network(tmp_path, 5, recipe=MASKED)
+    run(home, following(first.members[:4], 1, recipe={"name": "consensus"}))
+    assert [bool(refusals(home, following(first.members[:n], 2))) for n in (3, 4, 5)] == [False, False, True]
+
+
+def test_run_from_a_later_round_repeats_the_sum_of_that_round(tmp_path):
+    first, (home, *_) = found_network(tmp_path, 6, 1, recipe=MASKED)
+    record = SumRecorder(home, first, is_new=True)
+    for step in range(6):
+        record(step, range(5 if step in (2, 3) else 6))
+    for start, step, count in ("a", 1, 6), ("b", 3, 5), ("c", 4, 6):
+        require_same_sum(home, first, step, genesis := following(first.members, 1 + step, 1, **own_model(start)))
+        assert len(repeated_sum(Runs(home), genesis, ())) == count
+    with raises(CODE):
+        require_same_sum(home, first, 5, following(first.members[:5], 9, 1, **own_model("d")))
 
 
 @pytest.mark.long
-def test_noise_needs_no_note(tmp_path):
-    first, (home, *_) = found_network(tmp_path, 3, recipe=MASKED)
-    run(home, following(first, 1, privacy=3.0))
-    assert not notes(home, following(first, 2, privacy=6.0))
+@pytest.mark.parametrize("first_count", [4, 5])
+def test_real_nodes_open_the_same_first_sum_again_and_say_whom_they_await(tmp_path, monkeypatch, first_count):
+    recipe = MASKED | {"local_steps": 1, "patience": 0.3 if first_count == 4 else 30.0, "patience_max": 0.0}
+    first, homes = found_network(tmp_path, 5, 1, steps=1, recipe=recipe, shutdown_grace_s=1.0)
+    sums, open_sum = set(), MaskedWork._open
 
+    def watched(work, job):
+        sums.add((work.member.network, (opened := open_sum(work, job)).members))
+        return opened
 
-def test_node_warns_of_a_copied_genesis_until_it_has_sent_an_update(tmp_path):
-    first, (home, *_) = found_network(tmp_path, 3, recipe=MASKED)
-    run(home, first)
-    (second := following(first, 1)).save(home.genesis)
-    for steps, expected in ((0, [CODE]), (1, [CODE]), (0, [])):
-        open_run(home, NodeConfig.load(home.config), log := LogBook())
-        assert [one["code"] for one in log.of("other terms")] == expected
-        take_steps(home, second, steps)
+    async def second_run():
+        logs = [LogBook() for _ in homes]
+        nodes = [build_node(home, log) for home, log in zip(homes, logs, strict=True)]
+        early = nodes[:4] if first_count == 5 else nodes
+        runs = [asyncio.create_task(node.run()) for node in early]
+        if first_count == 5:
+            await until(lambda: any("summed the masked updates of" in str(log.events) for log in logs), "a notice")
+            runs.append(asyncio.create_task(nodes[4].run()))
+        await asyncio.gather(*runs)
+
+    monkeypatch.setattr(MaskedWork, "_open", watched)
+    monkeypatch.setattr(sequence, "STUCK_S", 0.1)
+    uvloop.run(run_beside([], [make(home) for home in homes[:first_count]]))
+    second = following(first.members, 1, 1, recipe | {"patience": 0.3 if first_count == 5 else 1.0}, steps=1)
+    for home in homes:
+        replace_genesis(home, second, None)
+    uvloop.run(second_run())
+    assert sums == {(one.network, tuple(range(first_count))) for one in (first, second)}

@@ -1,5 +1,6 @@
 """Builds and resumes the worker of a network with secure aggregation. Other networks never load this module."""
 
+from p2pnode.node.repetition import SumRecorder, has_only_masks
 from p2pnode.node.rounds.masked.driver import MaskedDriver
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.masked.updates import MaskedUpdates, masked_updates
@@ -22,6 +23,9 @@ def resume_masked_rounds(context: WorkerContext, prepared: Prepared, stores: Sto
     masked = masked_updates_of(member, prepared.learner.length)
     worker = RoundWorker(context, prepared, stores.checkpoint(member), masked)
     rounds = MaskedWork(worker, stores.round_log, masked, stores.kept, member.home.path)
+    if has_only_masks(genesis := member.genesis):
+        is_new = genesis.previous is None and genesis.network not in stores.used_steps
+        rounds.before_sum = SumRecorder(member.home, genesis, is_new=is_new)
     return Resumed(worker, worker.first_step, rounds, [driving(MaskedDriver, rounds)])
 
 

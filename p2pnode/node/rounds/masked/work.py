@@ -17,10 +17,12 @@ from p2pnode.node.rounds import replica
 from p2pnode.node.rounds.masked.record import CoinRecord, Head, heads_in, pack, toss_in
 from p2pnode.node.rounds.masked.updates import MaskedUpdates, Opened
 from p2pnode.node.rounds.payloads import PIECE, SUMMED, Outcome, Records, RoundWork, sending
+from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import (
     ApplyChoice,
     CheckUpdate,
+    Keep,
     Kept,
     MakeUpdate,
     MaskEvent,
@@ -35,7 +37,8 @@ from p2pnode.protocols.rounds.effects import (
     SumMasks,
     UpdateChecked,
 )
-from p2pnode.protocols.rounds.messages import PREFIX_BYTES
+from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Members
+from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.transfers.downloads import Incoming
 from p2pnode.storage.round_log import Forgotten, Record
 
@@ -58,6 +61,9 @@ class MaskedWork(RoundWork):
 
     Args:
         masked: the worker's. It gets the sum of a round just before the worker applies that round.
+
+    Attributes:
+        before_sum: gets the step and the origins of a sum, before any vote that commits to them leaves.
     """
 
     def __init__(
@@ -67,6 +73,13 @@ class MaskedWork(RoundWork):
         self.masked, self.member = masked, masked.member
         self._summed = dict(kept.summed)
         self._latest: _OwnPieces | None = None
+        self.before_sum: Callable[[int, Members], None] = lambda *_: None
+
+    def keep(self, action: Keep) -> None:
+        votes = action.record
+        if action.slot.exchange == TRAINING and isinstance(votes, Votes) and (chosen := votes.decision or votes.lock):
+            self.before_sum(action.slot.step, chosen.change.origins)
+        super().keep(action)
 
     def arrived(self, incoming: Incoming, payload: replica.Payload) -> RoundEvent:
         slot, digest, is_state = incoming

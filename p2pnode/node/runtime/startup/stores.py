@@ -5,7 +5,7 @@ from pathlib import Path
 
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import Log
-from p2pnode.node.repetition import has_only_masks
+from p2pnode.node.repetition import has_only_masks, repeated_sum
 from p2pnode.node.rounds.learning import COPIED
 from p2pnode.node.rounds.payloads import recover
 from p2pnode.node.runtime.startup.member import AdmittedMember
@@ -13,6 +13,7 @@ from p2pnode.node.runtime.startup.unsaved_work import crashed_network
 from p2pnode.protocols.rounds.effects import Kept
 from p2pnode.storage.checkpoint import Checkpoint, Outbox, Unusable, load_checkpoint
 from p2pnode.storage.homes.run_changes import paused_networks
+from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.round_log import RoundLog
 from p2pnode.storage.signer import DurableSigner
 
@@ -65,7 +66,10 @@ def open_stores(member: AdmittedMember) -> Stores:
     kept = recover(round_log)
     signer = DurableSigner(member.key, home.journal, network, paused_networks(home))
     kept = replace(kept, unsigned=signer.unsigned_steps.get(network, 0))
-    return Stores(outbox, round_log, kept, signer, _used_steps(signer, outbox, kept, network), unusable, sums)
+    used = _used_steps(signer, outbox, kept, network)
+    if sums is not None and (repeated := repeated_sum(Runs(home), member.genesis, used)):
+        sums.setdefault(0, repeated)
+    return Stores(outbox, round_log, kept, signer, used, unusable, sums)
 
 
 def _used_steps(signer: DurableSigner, outbox: Outbox, kept: Kept, network: bytes) -> dict[bytes, int]:

@@ -15,9 +15,11 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.loop.environment import HOME
 from p2pnode.node.endings.record import write_record
+from p2pnode.node.repetition import repeated_sum
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.storage.homes.kept_models import model_file
 from p2pnode.storage.homes.run_changes import replace_genesis
+from p2pnode.storage.homes.runs import Runs
 from p2pnode.training.parameters import weights
 from tests.consortium import short_names
 from tests.continued import add_rows, homes_in, places, table_of, task_of, train
@@ -224,9 +226,9 @@ def test_personal_layers_do_not_leave_the_site(trained, rejected, tmp_path):
     assert "each site has its own head." in rejected("next", "propose", a.path, "--continue")
 
 
-@pytest.mark.parametrize(("best", "noted"), [(1, True), (2, False), (None, True)])
-def test_masked_run_gets_a_note_if_the_earlier_one_trained_on_from_its_start(
-    call, tmp_path, monkeypatch, propose, capsys, best, noted
+@pytest.mark.parametrize(("best", "waits"), [(1, True), (2, False), (None, True)])
+def test_masked_run_repeats_the_sum_if_the_earlier_one_trained_on_from_its_start(
+    call, tmp_path, monkeypatch, propose, best, waits
 ):
     monkeypatch.chdir(tmp_path)
     files = [f"--table={add_rows(tmp_path / f'{seed}.csv', seed, 200)}" for seed in (1, 2, 3)]
@@ -238,5 +240,5 @@ def test_masked_run_gets_a_note_if_the_earlier_one_trained_on_from_its_start(
         result["scores"]["best"]["round"] = best
         home.result.write_text(json.dumps(result), encoding="utf-8")
     terms = propose(homes[0], "--continue")
-    assert ("masks.same-start" in capsys.readouterr().err) == noted
-    assert codes(homes[1], terms) == ["start.certified", *["masks.same-start"] * noted]
+    assert codes(homes[1], terms) == ["start.certified"]
+    assert [repeated_sum(Runs(home), terms.draft, ()) for home in homes[:2]] == [[*"abc"] if waits else None] * 2

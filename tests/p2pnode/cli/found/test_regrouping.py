@@ -88,7 +88,7 @@ def test_site_that_returns_with_its_key_does_not_make_an_experiment_that_the_mem
     assert sites.keys("b") == {member.name: member.public_key for member in first.members}
 
 
-def test_masked_proposal_takes_a_seed_that_no_earlier_run_had_and_still_warns(call, monkeypatch, tmp_path):
+def test_masked_proposal_takes_a_seed_that_no_earlier_run_had(call, monkeypatch, tmp_path):
     def agree(applicant, terms, *_, **__):
         applicant.install(terms.draft, {})
         return terms.draft
@@ -96,30 +96,16 @@ def test_masked_proposal_takes_a_seed_that_no_earlier_run_had_and_still_warns(ca
     def proposed(*options):
         code, _, err = call("next", "propose", home.path, *options)
         assert code == 0, err
-        return Genesis.load(home.genesis).seed, "[masks.same-start]" in err
+        return Genesis.load(home.genesis).seed
 
     monkeypatch.setattr(founding, "serve_terms", agree)
     first, (home, *_) = found_network(tmp_path, 4, recipe={"name": "consensus", "secure_aggregation": True})
     replace_genesis(home, first, None)
     take_steps(home, first, 1)
-    assert proposed("--remove=node3") == (1, True)
-    assert proposed("--steps=7") == (1, True)  # no run has used it
+    assert "[masks.same-start]" in call("next", "propose", home.path, "--remove=node3")[2]
+    assert proposed("--steps=8") == 1
+    assert proposed("--steps=7") == 1  # no run has used it
     take_steps(home, Genesis.load(home.genesis), 1)
-    assert proposed("--fresh", "--secure-aggregation", "--recipe=consensus") == (2, True)
-    assert proposed("--seed=0") == (0, True)
-    assert proposed("--no-secure-aggregation") == (0, False)
-
-
-def test_every_way_into_a_second_masked_run_warns_although_its_seed_is_new(sites):
-    _, url = sites.open_relay()
-    sites.found("abcd", f"--relay={url}", "--secure-aggregation")
-    for name in "abcd":
-        replace_genesis(sites.home(name), sites.genesis(name), None)
-        take_steps(sites.home(name), sites.genesis(name), 1)
-    commands = [sites.start("next", "propose", "a", "--seed=1"), *sites.approve_next("bcd")]
-    short_names(*commands)
-    options = f"--relay={url}", "--secure-aggregation", "--seed=2", sites._table("a"), "--target=ill"
-    founder = sites.start("invite", "a", "--site=b,c", *options)
-    joining = [sites.join(name, text, f"--home={name}") for name, text in invitations(founder).items()]
-    short_names(founder, *joining)
-    assert ["[masks.same-start]" in one.err for one in (*commands, founder, *joining)] == [True] * 7
+    assert proposed("--fresh", "--secure-aggregation", "--recipe=consensus") == 2
+    assert proposed("--seed=0") == 0
+    assert proposed("--no-secure-aggregation") == 0
