@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import AfterValidator
 
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
@@ -137,3 +138,16 @@ def read_privacy(home: Home) -> tuple[TrainedRows, dict[str, Any]]:
             code="home.damaged-trained-rows",
         )
     return check(TrainedRows, rows, home.privacy), values
+
+
+def protected_group(home: Home, genesis: Genesis) -> str | None:
+    """Returns the column whose persons a private run protects, or None if it protects single samples.
+
+    That is the schema's `group`, but a run keeps the one in its first entry of the ledger.
+    """
+    entries, schema = read_privacy(home)[1], genesis.training.data
+    run = genesis.first_network.hex()
+    for network, entry in entries.items():
+        if isinstance(entry, dict) and run in (network, entry.get("run")):
+            return entry.get("group")
+    return None if schema is None else schema.group

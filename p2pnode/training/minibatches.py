@@ -144,7 +144,8 @@ class MiniBatches:
 
     def private(self, t: int, private: PrivateSums) -> tuple[list[tuple[Batch, Batch]], list[int]]:
         """The secret samples of gradient t, maybe none, as in `apart`; and the seed of each."""
-        train, numbers = self._task.train, self._indices[private.sample(t, len(self._indices))]
+        train, persons, own = self._task.train, self._task.persons, self._indices
+        numbers = own[private.sample(t, len(own)) if persons is None else private.sample_persons(t, persons[own])]
         seeds = [private.seed_of(t, index) for index in numbers.tolist()]
         if not train.draws:
             return [self._placed(each) for each in train.take_apart(numbers)], seeds

@@ -187,7 +187,7 @@ class Trainer:
 
             require_private(task, self._model, recipe)
             private.adds_noise = task.adds_noise
-            self.notices.add(*private.budget.shortfall(len(indices)))
+            self.notices.add(*private.budget.shortfall(task.units(indices)))
         self._noise = noise = Seeder(seed if private is None else private.seed, node, self._device, self._generators)
         self._batches = MiniBatches(task, indices, seed, node, schedule, self._device, noise, grow=recipe.batch_grows)
         self._samples = self._make_sample_gradients()

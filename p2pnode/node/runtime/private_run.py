@@ -18,7 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, unless_bad
 from p2pnode.legacy.formats import PRIVACY
 from p2pnode.sitedata.site_task import SiteTask
-from p2pnode.sitedata.trained_rows import KEY, TrainedRows, read_privacy
+from p2pnode.sitedata.trained_rows import KEY, TrainedRows, protected_group, read_privacy
 from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.training.differential_privacy.ledger import Ledger, PrivateRun
@@ -35,7 +35,7 @@ def conflicts(home: Home, genesis: Genesis, key: bytes, used_steps: Mapping[byte
         key: the node's public key.
         used_steps: as for `private_sums`.
     """
-    return Ledger(key, _read(home)[1], used_steps, home.privacy).conflicts(genesis)
+    return Ledger(key, _read(home)[1], used_steps, home.privacy, protected_group(home, genesis)).conflicts(genesis)
 
 
 def private_sums(
@@ -53,7 +53,7 @@ def private_sums(
         DiskError: if the disk fails.
     """
     (rows, runs), network = _read(home), genesis.network
-    ledger = Ledger(key.public_key, runs, used_steps, home.privacy)
+    ledger = Ledger(key.public_key, runs, used_steps, home.privacy, protected_group(home, genesis))
     unless_bad(ledger.conflicts(genesis))  # also with the steps that are saved, but unsigned
     if genesis.training.privacy is None:
         return None

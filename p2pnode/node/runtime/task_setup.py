@@ -293,7 +293,7 @@ def build_trainer(
         home=home.path,
         autocast=config.autocast,
         micro_batches=config.micro_batches,
-        private=private(padded or training.local_batch, len(indices)) if private else None,
+        private=private(padded or training.local_batch, task.units(indices)) if private else None,
         common_epoch=CommonEpoch(peers, genesis.f) if training.common_epoch and peers else None,
     )
     if trainer.own_epoch and peers and not (training.common_epoch or task.shared):
@@ -330,7 +330,7 @@ def _own_training(genesis: Genesis, config: NodeConfig, task: SiteTask) -> Train
     batch = config.local_batch or genesis.training.local_batch
     # A node must not refuse a change that the members have decided, as it could not go back.
     if _may_be_small(genesis, task) or (genesis.previous is not None and config.local_batch is None):
-        batch = min(batch, len(task.rows))
+        batch = min(batch, task.units(task.rows))
     return genesis.training.model_copy(update={"local_batch": batch})
 
 

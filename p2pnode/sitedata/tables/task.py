@@ -33,7 +33,7 @@ from p2pnode.sitedata.tables.regression.site_model import Blur, SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.small_cells import Patients
 from p2pnode.sitedata.tables.rows import SiteTable, features, inputs_of, labels, load_table, quantities, target_of
-from p2pnode.sitedata.trained_rows import Split, read_privacy
+from p2pnode.sitedata.trained_rows import Split, protected_group, read_privacy
 from p2pnode.sitedata.wording import listed, outcome_names
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.parameters import weights
@@ -230,7 +230,7 @@ class TableTask(SiteTask):
         parts = [site.train.take(site.rows) for site in sites]
         train = self.train if len(sites) == 1 else Samples(tuple(map(torch.cat, zip(*parts, strict=True))))
         factory = self.factory if self.continues and not other else partial(table_module, schema)
-        task = replace(self, train=train, factory=factory, penalty=penalty(schema, genesis, len(train)))
+        task = replace(self, train=train, factory=factory, persons=None, penalty=penalty(schema, genesis, len(train)))
         return train_alone(task, torch.arange(len(train), device="cpu"), genesis, config, stopped, len(sites))
 
     def compare(self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool]) -> Comparison | None:
@@ -380,6 +380,7 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
         Samples(tensors[1], "test"),
         shared=False,
         penalty=penalty(schema, genesis, len(table.train) * len(genesis.members)),
+        persons=torch.from_numpy(table.train_patients) if private and protected_group(home, genesis) else None,
     )
     return TableTask(
         **{field.name: getattr(task, field.name) for field in fields(Task)},

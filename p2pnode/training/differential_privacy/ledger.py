@@ -8,6 +8,7 @@ noise, and the node trains only in the steps that it has not yet paid for. The n
 fall, so the run spends at most what was planned.
 """
 
+import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,6 +46,7 @@ class PrivateRun(Settings):
         shared: the probability that each step takes from δ if the members add the noise together, and 0 otherwise. With
             such shared noise, the home's ε also depends on the other members of that run.
         run: the hash of the run's first network, in hexadecimal. It is None if this network is the first.
+        group: the column whose persons the node samples. It is None if the node samples single rows.
     """
 
     key: str
@@ -55,6 +57,7 @@ class PrivateRun(Settings):
     first_step: Annotated[int, Field(ge=0)] = 0
     shared: Annotated[float, Field(ge=0, lt=1, exclude_if=lambda failure: not failure)] = 0.0
     run: Annotated[str | None, Field(exclude_if=lambda run: run is None)] = None
+    group: Annotated[str | None, Field(exclude_if=lambda group: group is None)] = None
 
     def spending(self, until: int) -> Spending:
         """Returns the `Spending` of the noisy sums that this entry releases in the steps before step `until`."""
@@ -79,12 +82,14 @@ class Ledger:
         used_steps: the first unused step of each network in which the node has used any, by the network's hash. A step
             is unused if the node has sent nothing for it, and has saved nothing to send.
         source: the name of the file that stores the entries, for messages.
+        group: as in `PrivateRun`, for the run in question.
     """
 
     key: bytes
     runs: Mapping[bytes, PrivateRun]
     used_steps: Mapping[bytes, int]
     source: str | Path = "privacy.json"
+    group: str | None = None
 
     @property
     def spent(self) -> dict[bytes, Spending]:
@@ -111,6 +116,12 @@ class Ledger:
             text = f"privacy: this home has sent vectors of {self.used_steps[plain]} steps without noise in network"
             text += f" {network_name(plain)}, or {self.source} is lost"
             yield Finding("privacy.too-late", "bad", text, _NEW_HOME)
+        elif others := {self.runs[one].group for one in self.spent} - {self.group}:
+            # Noise that hides one row does not hide a person, nor does a person's draw hide each further row.
+            group = min(others, key=str)
+            text = "single rows" if group is None else f"the persons in {group!r}"
+            remedy = f"keep that unit by --group {shlex.quote(group or 'none')}, or {_NEW_HOME}"
+            yield Finding("privacy.too-late", "bad", f"privacy: this home has spent its budget for {text}", remedy)
         elif _gradient_steps(genesis, genesis.first_step):
             yield from self._overspending(genesis, training.privacy, training.delta)
 
@@ -205,6 +216,7 @@ class Ledger:
             first_step=first_step,
             shared=0.0 if training.noise_multiplier is None else training.noise.failure,
             run=genesis.first_network.hex(),
+            group=earlier.group,
         )
 
     def _planned(self, genesis: Genesis, training: Training, samples: int) -> PrivateRun:
@@ -224,6 +236,7 @@ class Ledger:
             first_step=genesis.first_step,
             shared=each.failure,
             run=None if genesis.previous is None else genesis.first_network.hex(),
+            group=self.group,
         )
 
     def _spent_elsewhere(self, genesis: Genesis) -> tuple[Spending, ...]:

@@ -4,7 +4,7 @@ Every member can read what a node sends, and knows the genesis. So the samples a
 node. A restarted node must send the same vector again, so both are deterministic functions of this secret. The
 gradients of a run are numbered from 0.
 
-- **The samples** depend on the number of the gradient.
+- **The samples** depend on the number of the gradient. If the task names persons, each drawn person gives one sample.
 - **The noise** depends on that number and on the sum without noise. A gradient that is computed twice, at different
   models, thus gets two independent noises. With the same noise in both, their difference would reveal the data.
 - **Dropout and augmentation** depend on the number and on the sample, but not on which other samples take part.
@@ -197,6 +197,17 @@ class PrivateSums:
             return torch.empty(0, dtype=torch.int64, device="cpu")
         chosen = words(self._stream(b"sample", number), 0, samples) / 2.0**64 < self.budget.each.sample_rate
         return torch.from_numpy(np.flatnonzero(chosen))
+
+    def sample_persons(self, number: int, persons: Tensor) -> Tensor:
+        """Returns the positions of one random sample of each person who takes part in gradient `number`.
+
+        Each person takes part independently with the sample rate. So all samples of a person together change a sum by
+        at most one clipped gradient. `persons` has a number for each sample, which the samples of one person share.
+        """
+        order = persons.argsort(stable=True)
+        counts = persons[order].unique_consecutive(return_counts=True)[1]
+        picks = words(self._stream(b"own sample", number), 0, len(counts)) % counts.numpy().astype(np.uint64)
+        return order[counts.cumsum(0) - counts + torch.from_numpy(picks.astype(np.int64))][self.sample(number, len(counts))]
 
     def seed_of(self, number: int, index: int) -> int:
         """Returns a secret 64-bit seed for the dropout and augmentation of sample `index` in gradient `number`."""

@@ -62,6 +62,8 @@ class Task:
         may_balance: False for a Byzantine node that ignores the genesis' setting `balance`.
         adds_noise: False for a Byzantine node that omits the noise which the genesis' setting `privacy` requires.
         default_gpu: True if the user had made a GPU torch's default device when the task was made; see `defaults_on`.
+        persons: For each training sample, a number that the samples of one person share. A private run then protects
+            persons, and takes one sample of each person that it draws. None means that each sample counts by itself.
         has_empty_test: True if the user's test data have no samples. The node then scores no model, and `test` is
             `train`.
     """
@@ -86,6 +88,11 @@ class Task:
     draws_from: Tensor | None = None
     steer: Callable[[Tensor, Tensor], None] | None = None
     has_empty_test: bool = False
+    persons: Tensor | None = None
+
+    def units(self, indices: Tensor) -> int:
+        """Returns how many persons these training samples have, or their own number if the task names no persons."""
+        return len(indices if self.persons is None else self.persons[indices].unique())
 
     def defaults_on(self, device: torch.device) -> AbstractContextManager[object]:
         """Returns the context in which the model and the loss run if the model is on this device.
