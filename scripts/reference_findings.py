@@ -82,7 +82,7 @@ _BLOCKS: list[str | list[Row]] = [
         (
             "privacy.schema",
             "privacy.unscaled",
-            "a [private schema](privacy.md#private-tables) has values from the founder's tables, or lacks a scale",
+            "a [private schema](privacy.md#private-tables) has the founder's categories, or lacks a scale",
         ),
         ("privacy.new-key", "privacy.forgotten", "a home does not count all earlier steps of its site"),
         ("privacy.scores-kept", "the node [shares no scores](privacy.md#test-rows)"),

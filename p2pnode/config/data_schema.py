@@ -161,6 +161,8 @@ class DataSchema(_Sparse):
     Args:
         statistics: where centre and scale of the numbers come from: agreed in a round before training, or the schema.
             By default the numbers are used as they are.
+        scales_noise: the noise multiplier with which `--privacy` has taken the centres and scales from tables. Each
+            member's budget pays for that once.
         model: of a table: linear, or an MLP.
         hidden: the widths of an MLP's hidden layers, which train with weight decay. A genesis without them has one
             layer of 64, and no decay.
@@ -179,6 +181,9 @@ class DataSchema(_Sparse):
     """
 
     statistics: Literal["agreed", "schema"] | None = None
+    scales_noise: Annotated[
+        Annotated[float, Field(gt=0, le=1e9)] | None, Harmless("a site pays for it from the ε that the consent names")
+    ] = None
     model: Literal["linear", "mlp"] = "linear"
     hidden: Annotated[tuple[Annotated[int, Field(ge=1, le=1024)], ...], Field(max_length=8, strict=False)] = ()
     group: Label | None = None
@@ -244,6 +249,8 @@ class DataSchema(_Sparse):
     @property
     def version(self) -> int:
         """The version that a model's metadata state. The members sign it, so it never changes for a schema."""
+        if self.scales_noise is not None:
+            return 4
         if self.loss is not None:
             return 3
         return 2 if self._has_options_of_tables else 1

@@ -12,7 +12,7 @@ from p2pnode.legacy.records import with_stated_layers
 from p2pnode.sitedata.wording import listed
 from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_json, read_toml
 
-SCHEMA = Format("schema", 3)
+SCHEMA = Format("schema", 4)
 
 SCHEMA_BYTES_MAX = 2**20
 """The entries of a schema's columns may take at most this many bytes, as `bytes_of` counts them.

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 DATA = Format("data")
 """Of `data.json`."""
 
-MODEL_DATA = Format("data", 3)
+MODEL_DATA = Format("data", 4)
 """Of the entry `data` in the metadata of a model's file. It states the version of its schema."""
 
 

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import AfterValidator
+from pydantic import AfterValidator, Field
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings import Settings, check
@@ -74,6 +74,7 @@ class TrainedRows(Settings):
         trained: their marks, in base64.
         unseen: the marks of the latest test rows, if the home was sure that no run had trained on them.
         reading: how the table was read when the home last recognised its rows. Another reading may give other marks.
+        scales: the noise multiplier of all private scales that the home has paid for, as from `paid_scales`.
     """
 
     by_schema: bool = False
@@ -82,6 +83,7 @@ class TrainedRows(Settings):
     trained: Annotated[str, AfterValidator(_require_packed)] = ""
     unseen: Annotated[str, AfterValidator(_require_packed)] = ""
     reading: dict[str, str | int] = {}  # noqa: RUF012
+    scales: dict[str, Annotated[float, Field(gt=0)]] = {}  # noqa: RUF012
 
     def doubt(self, split: Split | None, others: set[str]) -> tuple[str, str] | None:
         """Why a private run may have trained on a test row, and the remedy; None if the home is sure that none has.

@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
+from secrets import token_bytes
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
@@ -11,21 +12,25 @@ import typer
 from p2pnode.cli.console import print_status
 from p2pnode.cli.flags import Repeated
 from p2pnode.cli.options import names
-from p2pnode.config.data_schema import DataSchema, is_of_tables
+from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema, is_of_tables
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import require_compatible
+from p2pnode.config.settings.training import WITH_PRIVACY, TrainingFields
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, Refusal
 from p2pnode.sitedata.picture_folders import NO_TABLE, refuse_pictures
 from p2pnode.sitedata.schema_file import load_schema, outcome_words
+from p2pnode.sitedata.tables.schedule import TABLE_DEFAULTS
 from p2pnode.sitedata.wording import listed
 from p2pnode.training.tasks.registry import TASKS
 
 if TYPE_CHECKING:
     from p2pnode.node.runtime.task_setup import TaskSpec
-    from p2pnode.sitedata.statistics import Numbers, Scaler
+    from p2pnode.sitedata.statistics import Scaler
+    from p2pnode.sitedata.tables.rows import SiteTable
 
 Decimal = Annotated[
     Literal["point", "comma"] | None, typer.Option(help="Decimal mark of the tables; default: as each file shows.")
@@ -122,7 +127,7 @@ class DataPlan:
 
     Args:
         sites: for each table, entries for the `node.toml` of its site. Files are `Path`s.
-        rows: for each table, its training rows.
+        rows: for each table, its training rows, or their persons if `--privacy` protects these.
         class_counts: the training rows of each class in all tables.
     """
 
@@ -257,14 +262,14 @@ def check_tables(schema: DataSchema, data: Data) -> list[bytes]:
     return _checked_tables(schema, data, private=False)[0]
 
 
-def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[list[bytes], list[Numbers]]:
-    """The statistics and the training rows of each table."""
+def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[list[bytes], list[SiteTable]]:
+    """The statistics and the rows of each table."""
     from p2pnode.cli.draft.table_overview import TableOverview
     from p2pnode.sitedata.statistics import report
     from p2pnode.sitedata.tables.rows import load_table, quantities, target_of
     from p2pnode.sitedata.tables.schema.sharing import of_enough_rows
 
-    target, reports, trains = target_of(schema), [], []
+    target, reports, tables = target_of(schema), [], []
     print_status("[bold]target[/]", f"{target.name!r}: {outcome_words(schema)}")
     for kind, having in (("numbers", False), ("categories", True)):
         if found := [one.name for one in schema.columns if bool(one.categories) == having]:
@@ -274,9 +279,9 @@ def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[l
         table = load_table(schema, path, test, data.decimal, data.encoding, by_schema=not private)
         overview.add(table, path, test)
         reports.append(report([of_enough_rows(cells) for cells in quantities(table.train, schema)]))
-        trains.append(table.train)
+        tables.append(table)
     overview.print_notes()
-    return reports, trains
+    return reports, tables
 
 
 def _note_rare_values(schema: DataSchema, data: Data) -> None:
@@ -300,8 +305,10 @@ def _files(data: Data) -> list[tuple[Path, Path | None]]:
     return [(table, tests[i] if tests else None) for i, table in enumerate(tables)]
 
 
-def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataPlan:
-    """Find the schema, check all tables against it, and tell the owner.
+def plan_tables(
+    data: Data, chosen: Choices, schema: DataSchema | None, spent: float = 0.0, key: NodeKey | None = None
+) -> DataPlan:
+    """Find the schema, check all tables against it, and tell the owner. `spent` and `key` are as in `draft_network`.
 
     Raises:
         ConfigError: if options contradict each other, or a table does not fit.
@@ -318,16 +325,21 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
             remedy="write the schema of tables with `p2pnode schema`",
             code="schema.no-target",
         )
-    schema = (schema or inferred_schema(data.table or [], data)).with_model(data.model)
+    private = chosen.privacy is not None
+    if schema is None:
+        schema = inferred_schema(data.table or [], data)
+        schema = _without_traces(schema) if private else schema
+    schema = schema.with_model(data.model)
     require_compatible(chosen | {"facts": replace(chosen.facts, schema=schema)})
-    reports, trains = _checked_tables(schema, data, private=chosen.privacy is not None)
+    reports, tables = _checked_tables(schema, data, private=private)
     if data.schema is not None or chosen.start is not None:
         _note_rare_values(schema, data)
     values = schema.model_dump()
     if schema.statistics is None and schema.quantities and chosen.start is None:
         values["statistics"] = "agreed"
-        if chosen.privacy is not None:
-            _fix_statistics(values, schema, _coarse_statistics(schema, reports))
+        if private:
+            scaler, values["scales_noise"] = _private_statistics(schema, tables, chosen, spent, key)
+            _fix_statistics(values, schema, scaler)
         elif reports and not chosen.rounds:
             _fix_statistics(values, schema, Scaler.of_result(combine(reports, 0)))
     sites = [
@@ -340,41 +352,60 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
         for path, test in _files(data)
     ]
     checked = check(DataSchema, values, data.schema or "settings")
-    if not trains:
+    if not tables:
         return DataPlan(checked)
     classes = range(len(target_of(schema).classes))
-    class_counts = [sum(int((rows[:, -1] == number).sum()) for rows in trains) for number in classes]
-    return DataPlan(checked, sites, [*map(len, trains)], class_counts)
+    class_counts = [sum(int((one.train[:, -1] == number).sum()) for one in tables) for number in classes]
+    rows = [round(one.shares_of_persons.sum()) if private else len(one.train) for one in tables]
+    return DataPlan(checked, sites, rows, class_counts)
 
 
-def _coarse_statistics(schema: DataSchema, reports: Sequence[bytes]) -> Scaler:
-    """Those of the tables at hand, for a private network, whose other sites then send none.
+def _without_traces(schema: DataSchema) -> DataSchema:
+    """Returns an inferred schema that does not show whether any row has an empty cell, or a rare value of a feature."""
+    text = "the kinds of the columns, their categories and the classes come from the tables here, without noise"
+    remedy = "if they are not common knowledge, give a --schema that lists all possible ones"
+    print_status("[yellow]note[/]", Finding("privacy.schema", "note", text, remedy))
+    columns = (
+        one.model_copy(update={"indicator": True, "other": bool(one.categories), "codes": ()}) for one in schema.columns
+    )
+    return schema.model_copy(update={"columns": tuple(columns)})
+
+
+def _private_statistics(
+    schema: DataSchema, tables: Sequence[SiteTable], chosen: Choices, spent: float, key: NodeKey | None
+) -> tuple[Scaler, float]:
+    """Returns noisy statistics of the tables at hand, and their noise multiplier. The other sites send none.
 
     Raises:
-        ConfigError: if there is no table.
+        ConfigError: if there is no table, or the noise hides the outcome or most columns.
     """
-    from p2pnode.sitedata.tables.schema.sharing import coarse_statistics
+    import numpy as np
+
+    from p2pnode.sitedata.statistics import Scaler
+    from p2pnode.sitedata.tables.rows import quantities
+    from p2pnode.training.differential_privacy import scales
 
     stated = 'write statistics = "schema" into a --schema, with a centre and a scale for each column of numbers'
-    if not reports:
+    if not tables:
         raise ConfigError(
             "--privacy: the sites send no statistics of their columns",
             remedy=f"add --table, or {stated}",
             code="statistics.not-stated",
         )
-    scaler, guessed = coarse_statistics(reports)
-    text = (
-        "rounded centres and scales, and any inferred categories, come from the tables here without noise. The privacy "
-        "budget does not cover them"
-    )
-    print_status("[yellow]note[/]", Finding("privacy.schema", "note", text, f"to use public values instead, {stated}"))
-    if guessed:
-        text = (
-            f"the numbers in {listed([schema.quantities[at].name for at in guessed])} are too few or all alike here, "
-            "so they get no scale. Large ones at another site would drown all other columns"
-        )
-        print_status("[yellow]note[/]", Finding("privacy.unscaled", "note", text, f"leave them out, or {stated}"))
-    return scaler
+    budget = {"privacy": chosen.privacy, "delta": chosen.delta or WITH_PRIVACY["delta"]}
+    check(TrainingFields, TABLE_DEFAULTS.schedule(None, {}) | budget, "settings")  # The genesis would do so too late.
+    noise = scales.scales_noise(budget["privacy"], budget["delta"], spent if spent < chosen.privacy else 0.0)
+    columns = quantities(np.concatenate([one.train for one in tables]), schema)
+    secret = token_bytes(32) if key is None else key.secret("p2pnode 2027 noise of a schema's scales", b"")
+    found = scales.noisy_scales(columns, np.concatenate([one.shares_of_persons for one in tables]), noise, secret)
+    if hidden := [column for column, scale in zip(schema.quantities, found, strict=True) if scale is None]:
+        text = f"--privacy: the noise hides the few numbers in {listed([one.name for one in hidden])}"
+        remedy = f"choose a larger ε, let a site with more rows found the network, or {stated}"
+        if 2 * len(hidden) > len(found) or any(one not in schema.columns for one in hidden):
+            raise ConfigError(f"{text}, so they get no scale", remedy=remedy, code="privacy.unscaled")
+        text += ", so the model will not use them"
+        print_status("[yellow]note[/]", Finding("privacy.unscaled", "note", text, remedy))
+    return Scaler(*zip(*(one or (0.0, MAGNITUDE_MAX) for one in found), strict=True)), noise
 
 
 def _fix_statistics(values: dict[str, Any], schema: DataSchema, scaler: Scaler) -> None:

@@ -11,6 +11,7 @@ from p2pnode.cli.draft.data_options import Data, DataPlan, given_schema, plan_ow
 from p2pnode.config.alternatives import require_enough_members
 from p2pnode.config.data_schema import DataSchema, is_of_tables
 from p2pnode.config.draft import genesis_values, with_facts
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings.declaration import Choices, Facts, Tell
 from p2pnode.config.settings.defaults import note_weights_of_newton, takes_newton
 from p2pnode.errors import ConfigError, DiskError, P2PNodeError
@@ -69,6 +70,7 @@ def draft_network(
     sites: int = 0,
     founds: bool = False,
     spent: float = 0.0,
+    key: NodeKey | None = None,
     parameters: int | None = None,
     near: Path | None = None,
     script_dir: str | None = None,
@@ -80,6 +82,7 @@ def draft_network(
         trial: how a testnet or a forecast runs the script; None for real sites.
         sites, spent: as in `Facts`. A trial has its own number of sites.
         founds: whether these sites found the network, so that they must be enough for f, as those of a trial must.
+        key: the founder's. With it, a repeated command draws the same noise for private scales.
         parameters: the size of a model that a forecast takes in place of the built-in task's.
         near: where the initial weights will go. Until then they wait on that disk.
         script_dir: the folder in which the script starts; by default the present one.
@@ -108,7 +111,7 @@ def draft_network(
         of_tables = with_facts(chosen, facts)
         if chosen.start is not None:
             schema, spec = start_file.of_tables(chosen.start, data, schema)
-        plan = plan_tables(data, of_tables, schema)
+        plan = plan_tables(data, of_tables, schema, spent, key)
     else:
         spec = spec or _task_spec(chosen, near)
         plan = plan_own_data(data, chosen, schema, spec)

@@ -269,6 +269,10 @@ def serve_terms(
         former_relays: where the founder listens, too.
         addresses: of the invited sites, as far as the founder knows them.
     """
+    if terms.draft.training.privacy is not None:
+        from p2pnode.node.runtime.private_run import pay_for_scales  # it loads torch
+
+        pay_for_scales(applicant.home, terms.draft)
     config = applicant.config(settings(terms.draft))
     listen = None if card.address is None else config.listen
     venue = Venue(card.address, listen, tuple(map(RelayUrl.parse, card.relays)))

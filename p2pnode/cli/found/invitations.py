@@ -132,7 +132,7 @@ def invite(
     require_names("--site", sites)
     renewed = validity.renewed(sites, "--site")
     card = applicant.card(node.address, options.relay_urls(node.relay))
-    drafted = draft_network(chosen, f, data, script, sites=1 + len(sites), founds=True, near=home)
+    drafted = draft_network(chosen, f, data, script, sites=1 + len(sites), founds=True, key=applicant.key, near=home)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     own_relay = hosting.own_relay_url(card, applicant)
     relays = () if chosen.vectors == "plain" else card.relays or (own_relay,)

@@ -40,7 +40,7 @@ from p2pnode.node.membership.founding.regrouping import with_known_cards
 from p2pnode.node.membership.founding.terms import changes
 from p2pnode.node.task_code import needs_code, script_folder
 from p2pnode.sitedata.schema_file import schema_text
-from p2pnode.system.files import exists
+from p2pnode.sitedata.trained_rows import read_privacy
 from p2pnode.training.tasks import registry
 
 commands = typer.Typer(
@@ -119,7 +119,7 @@ def propose(
             chosen, data = _present_task(applicant.home, present, config, chosen, data, Path(folder), dropped)
         chosen, data = _with_own_data(applicant.home, config, command, chosen, data)
         sites = 0 if keeps else len({one.name for one in present.members} - regrouping.lost) + len(regrouping.add)
-        spent = (present.training.privacy or 0.0) if exists(applicant.home.privacy) else 0.0
+        spent = (present.training.privacy or 0.0) if read_privacy(applicant.home)[1] else 0.0
         f = present.f if f is None else f
         make = partial(
             draft_network,
@@ -128,6 +128,7 @@ def propose(
             script=command,
             sites=sites,
             spent=spent,
+            key=applicant.key,
             near=Path(folder),
             script_dir=script_dir,
         )

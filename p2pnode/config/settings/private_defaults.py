@@ -1,5 +1,6 @@
 """The settings that `--privacy` chooses for a new network, by the formulas of `p2pnode.config.private_schedule`."""
 
+import math
 from bisect import bisect
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -49,6 +50,8 @@ def fitted(c: Choices, usual: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
         text = f"ε is for all runs of a home, and earlier ones may have used {c.facts.spent:g} of the {c.privacy:g}"
         tell(Finding("default.private-spent", "note", text, "unless they ended early, choose a larger --privacy"))
     mu = formulas.gaussian_mu(c.privacy, _delta(c), spent)
+    if not spent and (noise := c.facts.schema and c.facts.schema.scales_noise) and mu * noise > 1:
+        mu = math.sqrt(mu**2 - noise**-2)
     model = _tolerance(c, usual, _noise(c, mu, samples))
     if c.shared_noise:
         found = _shared_schedule(c, mu, samples, model)

@@ -21,7 +21,7 @@ from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.trained_rows import KEY, TrainedRows, protected_group, read_privacy
 from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
-from p2pnode.training.differential_privacy.ledger import Ledger, PrivateRun
+from p2pnode.training.differential_privacy.ledger import Ledger, PrivateRun, paid_scales
 from p2pnode.training.differential_privacy.private_gradients import SECRET_BYTES, PrivateSums
 from p2pnode.training.tasks.registry import TASKS
 
@@ -35,7 +35,14 @@ def conflicts(home: Home, genesis: Genesis, key: bytes, used_steps: Mapping[byte
         key: the node's public key.
         used_steps: as for `private_sums`.
     """
-    return Ledger(key, _read(home)[1], used_steps, home.privacy, protected_group(home, genesis)).conflicts(genesis)
+    return _ledger(home, genesis, key, used_steps).conflicts(genesis)
+
+
+def pay_for_scales(home: Home, genesis: Genesis) -> None:
+    """Enters the private scales of this network into the ledger. A founder calls it before anyone can see them."""
+    rows, runs = _read(home)
+    if (scales := rows.scales | paid_scales(genesis)) != rows.scales:
+        _write(home, rows.model_copy(update={"scales": scales}), runs)
 
 
 def private_sums(
@@ -52,14 +59,14 @@ def private_sums(
         ConfigError: for any of the `conflicts`, or if the node's data have changed.
         DiskError: if the disk fails.
     """
-    (rows, runs), network = _read(home), genesis.network
-    ledger = Ledger(key.public_key, runs, used_steps, home.privacy, protected_group(home, genesis))
+    network, ledger = genesis.network, _ledger(home, genesis, key.public_key, used_steps)
     unless_bad(ledger.conflicts(genesis))  # also with the steps that are saved, but unsigned
     if genesis.training.privacy is None:
         return None
     run = ledger.entry(genesis, local_batch, samples)
     if network not in used_steps:
-        _write(home, rows, runs | {network: run})
+        pay_for_scales(home, genesis)
+        _write(home, _read(home)[0], {**ledger.runs, network: run})
     budget, used = ledger.budget(genesis, run, local_batch), max(run.first_step, used_steps.get(network, 0))
     # Shared noise is fresh for each payload, so a home from a backup must not repeat the samples either.
     secret = os.urandom(SECRET_BYTES) if budget.is_shared else key.secret(_PURPOSE, network)
@@ -93,6 +100,11 @@ def record_rows(
     return Finding(
         "privacy.scores-kept", "note", f"this site shares no scores, which have no noise: {doubt[0]}", doubt[1]
     )
+
+
+def _ledger(home: Home, genesis: Genesis, key: bytes, used_steps: Mapping[bytes, int]) -> Ledger:
+    rows, runs = _read(home)
+    return Ledger(key, runs, used_steps, home.privacy, protected_group(home, genesis), rows.scales)
 
 
 def _read(home: Home) -> tuple[TrainedRows, dict[bytes, PrivateRun]]:

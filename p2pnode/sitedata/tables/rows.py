@@ -55,6 +55,15 @@ class SiteTable:
     tests_repeat: bool = False
     copied_tests: NDArray[np.bool_] | None = None
 
+    @property
+    def shares_of_persons(self) -> Numbers:
+        """For each training row, one over the number of its patient's rows. Without a group, that is 1."""
+        if self.train_patients is None:
+            return np.ones(len(self.train))
+        _, patients, counts = np.unique(self.train_patients, return_inverse=True, return_counts=True)
+        shares: Numbers = 1 / counts[patients]
+        return shares
+
 
 @dataclass(frozen=True, eq=False)
 class _Labelled:

@@ -10,10 +10,11 @@ fall, so the run spends at most what was planned.
 
 import shlex
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
 
+import blake3
 from pydantic import Field
 
 from p2pnode.config.genesis import Genesis, Training
@@ -83,6 +84,7 @@ class Ledger:
             is unused if the node has sent nothing for it, and has saved nothing to send.
         source: the name of the file that stores the entries, for messages.
         group: as in `PrivateRun`, for the run in question.
+        scales: the private scales that the home has paid for, as from `paid_scales`.
     """
 
     key: bytes
@@ -90,6 +92,7 @@ class Ledger:
     used_steps: Mapping[bytes, int]
     source: str | Path = "privacy.json"
     group: str | None = None
+    scales: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def spent(self) -> dict[bytes, Spending]:
@@ -106,9 +109,9 @@ class Ledger:
         The home must not train without noise on data that noise protected earlier. It cannot promise privacy for data
         that it has used without noise. And all its runs together must stay within the network's budget.
         """
-        training, before = genesis.training, self._spent_elsewhere(genesis)
+        training = genesis.training
         if training.privacy is None or training.delta is None:
-            if before:
+            if self.spent.keys() - {genesis.network}:
                 text = "privacy: noise hid this home's samples in earlier networks, and this one has none"
                 remedy = f"take part only in a network with privacy, or {_NEW_HOME}"
                 yield Finding("privacy.dropped", "bad", text, remedy)
@@ -242,10 +245,24 @@ class Ledger:
     def _spent_elsewhere(self, genesis: Genesis) -> tuple[Spending, ...]:
         """Returns the noisy sums that the home has released in all networks other than this genesis' network.
 
-        Later networks count too, because the home may return to an earlier network.
+        Later networks count too, because the home may return to an earlier network. So do all private scales, with this
+        network's.
         """
-        network = genesis.network
-        return tuple(each for other, each in self.spent.items() if other != network)
+        network, scales = genesis.network, {**self.scales, **paid_scales(genesis)}
+        runs = (each for other, each in self.spent.items() if other != network)
+        return *runs, *(Spending(1.0, noise, 1) for noise in scales.values())
+
+
+def paid_scales(genesis: Genesis) -> dict[str, float]:
+    """Returns the noise multiplier of a private schema's scales by their digest, or nothing if they are public.
+
+    No member can tell whose tables they came from, so each one pays. Runs that keep the scales pay only once.
+    """
+    schema = genesis.training.data
+    if genesis.training.privacy is None or schema is None or schema.scales_noise is None:
+        return {}
+    numbers = schema.scales_noise, [(one.centre, one.scale) for one in schema.quantities]
+    return {blake3.blake3(repr(numbers).encode()).hexdigest(16): schema.scales_noise}
 
 
 def _gradient_steps(genesis: Genesis, first_step: int) -> int:

@@ -207,7 +207,8 @@ class PrivateSums:
         order = persons.argsort(stable=True)
         counts = persons[order].unique_consecutive(return_counts=True)[1]
         picks = words(self._stream(b"own sample", number), 0, len(counts)) % counts.numpy().astype(np.uint64)
-        return order[counts.cumsum(0) - counts + torch.from_numpy(picks.astype(np.int64))][self.sample(number, len(counts))]
+        picked = order[counts.cumsum(0) - counts + torch.from_numpy(picks.astype(np.int64))]
+        return picked[self.sample(number, len(counts))]
 
     def seed_of(self, number: int, index: int) -> int:
         """Returns a secret 64-bit seed for the dropout and augmentation of sample `index` in gradient `number`."""

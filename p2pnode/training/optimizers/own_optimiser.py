@@ -68,6 +68,12 @@ class OwnOptimiser:
             raise schedules.not_a_function(make)
         self._optimiser, timed = schedules.parse(make(model.module), epoch)
         _require_all_parameters(self._optimiser, model.module)
+        if private and any(each.needs_results for each in timed):
+            raise ConfigError(
+                "privacy: ReduceLROnPlateau lets the test data steer the updates, which no noise covers",
+                remedy="use a schedule by steps",
+                code="privacy.schedule-by-results",
+            )
         self._model, self._folder, self._private, self._warn = model, folder, private, warn
         self._parameters = list(trainable_parameters(model.module).values())
         self._used = set(self._parameters)

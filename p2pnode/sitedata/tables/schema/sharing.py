@@ -8,14 +8,13 @@ lists, such as "yes" and "unknown", may always enter, because they describe nobo
 The schema still reveals the names of the columns, and that at least `PATIENTS_MIN` patients have each listed value.
 """
 
-import math
 import re
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from p2pnode.config.data_schema import OTHER, DataSchema, value_key
-from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler, combine
+from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.reading.cells import NO_NUMBER
 from p2pnode.sitedata.tables.reading.values import Values
 from p2pnode.sitedata.tables.schema.people import mentions_somebody
@@ -67,26 +66,6 @@ def of_enough_rows(cells: Numbers) -> Numbers:
     them.
     """
     return cells if (~np.isnan(cells)).sum() >= PATIENTS_MIN else cells[:0]
-
-
-def coarse_statistics(reports: Sequence[bytes]) -> tuple[Scaler, list[int]]:
-    """Combines the sites' reports of means and deviations into a rounded centre and scale for each column.
-
-    The rounding is so coarse that one row seldom changes the result. A scale keeps two significant digits, of which the
-    second is 0 or 5. A centre is rounded to the same unit, which is between a twentieth and a half of the scale.
-
-    Returns:
-        The centres and scales, and the positions of the columns whose scale is just the default of 1, because the
-        reports show no spread.
-    """
-    centres, scales, guessed = list[float](), list[float](), []
-    for at, column in enumerate(np.frombuffer(combine(reports, 0), AGREED)):
-        unit = 10.0 ** math.floor(math.log10(column["scale"])) / 2
-        for found, name in ((centres, "centre"), (scales, "scale")):
-            found.append(float(f"{round(column[name] / unit) * unit:.15g}"))
-        if column["scale"] == 1 and not column["deviation"]:
-            guessed.append(at)
-    return Scaler(tuple(centres), tuple(scales)), guessed
 
 
 def exceptions(schema: DataSchema, files: Sequence[Values]) -> Iterator[str]:

@@ -1,10 +1,19 @@
 import pytest
 
+from p2pnode.cli.draft import data_options
+from p2pnode.cli.draft.data_options import Data
+from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.settings.table import choose
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.node.membership.network_creation import genesis_of
+from p2pnode.node.runtime.private_run import pay_for_scales, private_sums
 from p2pnode.node.runtime.task_setup import build_trainer, site_task
 from p2pnode.sitedata.tables.schedule import without_noise
+from p2pnode.sitedata.trained_rows import read_privacy
+from p2pnode.training.differential_privacy.accountant import Spending
 
 pytestmark = pytest.mark.long
 
@@ -16,6 +25,7 @@ PLACES = ["--address=a=127.0.0.1:7001", "--address=b=127.0.0.1:7002"]
 def private(call, tmp_path, monkeypatch):
     """Creates a private network in which b has a tenth of a's rows. Returns what it printed."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(data_options, "token_bytes", bytes)
     for name, count in ("a", 400), ("b", 40):
         rows = [f"{50 + i * 7 % 40 + i / 1000},{i % 13 / 3},{'yes' if i % 3 else 'no'}" for i in range(count)]
         (tmp_path / f"{name}.csv").write_text("\n".join(["age,dose,ill", *rows]))
@@ -29,11 +39,35 @@ def site(tmp_path, name):
     return home, Genesis.load(home.genesis), NodeConfig.load(home.config)
 
 
-def test_private_tables_get_rounded_statistics_and_no_site_sends_any(private, tmp_path):
+def test_private_tables_get_noisy_statistics_that_each_ledger_pays_once(private, tmp_path):
     training = site(tmp_path, "a")[1].training
     assert "[privacy.schema]" in private
     assert not training.opens
-    assert [(one.centre, one.scale) for one in training.data.columns] == [(70, 10), (2, 1.5)]
+    assert training.data.columns[0].centre == pytest.approx(70, abs=20)
+    assert all(one.indicator and not one.codes for one in training.data.columns)
+    home, genesis, _ = site(tmp_path, "b")
+    paid = (Spending(1.0, training.data.scales_noise, 1),)
+    for seed in 0, 1:
+        sums = private_sums(home, genesis.model_copy(update={"seed": seed}), NodeKey.load(home.key), {}, 50, 200)
+        assert sums.budget.before == paid
+        assert 0.5 < sums.spent < sums.budget.spent(10**6) <= 1
+
+
+@pytest.mark.usefixtures("private")
+def test_founder_repeats_its_scales_and_pays_for_each_offer_of_other_ones(tmp_path):
+    home, genesis, _ = site(tmp_path, "a")
+    key, data = NodeKey.load(home.key), Data(target="ill", table=[tmp_path / "a.csv"])
+    for privacy in 3.0, 3.0, 4.0:
+        values = draft_network(choose(privacy=privacy), 0, data, sites=2, key=key).values
+        pay_for_scales(home, genesis_of(values, [member.model_dump() for member in genesis.members]))
+    assert len(read_privacy(home)[0].scales) == 2
+
+
+def test_table_that_is_too_small_for_noisy_scales_is_refused(rejected, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(data_options, "token_bytes", bytes)
+    (tmp_path / "a.csv").write_text("age,ill\n" + "".join(f"{50 + i * 7 % 40}.5,{i % 2}\n" for i in range(20)))
+    assert "hides the few numbers" in rejected("init", "net", *PLACES, "--table=a.csv", "--target=ill", "--privacy=0.1")
 
 
 @pytest.mark.usefixtures("private")

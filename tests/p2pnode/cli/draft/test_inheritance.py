@@ -107,7 +107,16 @@ def test_stated_shares_of_the_classes_stay_only_with_their_target(
 def tables(tmp_path):
     rows = [f"{i / 7},{i * 37 % 11 / 3},{'yes' if i % 3 else 'no'}" for i in range(200)]
     (tmp_path / "rows.csv").write_text("\n".join(["x,z,ill", *rows]))
-    return [*["--table=rows.csv"] * 3, "--target=ill"]
+    columns = ", ".join(f'{{ name = "{name}", centre = 9.0, scale = 9.0 }}' for name in "xz")
+    target = '{ name = "ill", categories = ["no", "yes"] }'
+    (tmp_path / "public.toml").write_text(f'statistics = "schema"\ntarget = {target}\ncolumns = [{columns}]')
+    return [*["--table=rows.csv"] * 3, "--schema=public.toml"]
+
+
+def test_next_private_experiment_keeps_the_scales_that_were_paid_for(init, propose, tables):
+    present = init("net", *tables[:3], "--target=ill", "--privacy=3")
+    assert present.training.data.scales_noise
+    assert propose("net/a", "--privacy=5").training.data == present.training.data
 
 
 @pytest.mark.parametrize(

@@ -206,7 +206,7 @@ def test_each_coding_of_the_event_gives_the_same_rows(name, codes, target, event
     assert (schema.target.events, schema.time.name) == (events, "months")
     Path("schema.toml").write_text(schema_text(schema))
     assert load_schema(Path("schema.toml")) == schema
-    assert "version = 3" in schema_text(schema)
+    assert "version = 4" in schema_text(schema)
     loaded = load_table(schema, Path("t.csv"), None, None)
     assert loaded.train[:, -1].sum() + loaded.test[:, -1].sum() == survival().died.sum()
 

@@ -29,7 +29,9 @@ def site(call, tmp_path, monkeypatch):
     rows += [f"q{i // 50},0,{9 + i / 1000},yes" for i in range(400)]
     (tmp_path / "a.csv").write_text("\n".join(["patient,dose,rare,ill", *rows]))
     (tmp_path / "schema.toml").write_text(SCHEMA)
-    code, _, err = call("init", "net", "--address=a=127.0.0.1:1", "--table=a.csv", "--schema=schema.toml", "--privacy=3")
+    code, _, err = call(
+        "init", "net", "--address=a=127.0.0.1:1", "--table=a.csv", "--schema=schema.toml", "--privacy=3"
+    )
     assert code == 0, err
     home = Home(tmp_path / "net" / "a")
     return home, Genesis.load(home.genesis), NodeConfig.load(home.config)
@@ -48,7 +50,9 @@ def test_each_person_is_drawn_with_the_rate_and_gives_any_one_row():
 def test_many_rows_of_few_patients_move_the_sum_no_further_than_one_row_each(site):
     home, genesis, config = site
     key = NodeKey.load(home.key)
-    trainer = build_trainer(home, genesis, config, 0, private=lambda *sizes: private_sums(home, genesis, key, {}, *sizes))
+    trainer = build_trainer(
+        home, genesis, config, 0, private=lambda *sizes: private_sums(home, genesis, key, {}, *sizes)
+    )
     trainer.private.adds_noise = False
     weights = trainer.direction(0)[:4].view(2, 2) * trainer.private.budget.batch
     assert 0 < weights[:, 1].norm() <= 8 * genesis.training.clip_samples
