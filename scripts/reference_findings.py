@@ -85,7 +85,6 @@ _BLOCKS: list[str | list[Row]] = [
             "a [private schema](privacy.md#private-tables) has the founder's categories, or lacks a scale",
         ),
         ("privacy.new-key", "privacy.forgotten", "a home does not count all earlier steps of its site"),
-        ("privacy.scores-kept", "the node [shares no scores](privacy.md#test-rows)"),
         (
             "start.certified",
             "start.kept",

@@ -16,7 +16,6 @@ from p2pnode.sitedata.evaluation.comparison import Comparison, Scores, compare_s
 from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc, curves
 from p2pnode.sitedata.site import SiteData
-from p2pnode.sitedata.trained_rows import Marks, Split
 from p2pnode.training.datasets.batches import tensors_in
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.extra_round import ExtraRound
@@ -49,16 +48,6 @@ class SiteTask(Task):
     @property
     def is_table(self) -> bool:
         return self.site.genesis.training.is_of_tables
-
-    def split(self) -> Split | None:
-        """The marks of the site's training and test data in a private run.
-
-        None unless the data are dense tensors. Other samples may differ each time they are read.
-        """
-        marks, tested, rows = _marks_of(self.train), _marks_of(self.test), self.rows.numpy()
-        if marks is None or tested is None:
-            return None
-        return Split(marks[rows], tested, np.delete(marks, rows))
 
     def comparing(self, wanted: bool | None) -> SiteTask:
         """The same task, ready to train alone as well if that is wanted; by default on a table.
@@ -116,12 +105,3 @@ def scaled_as(tasks: Sequence[SiteTask], those: Sequence[SiteTask]) -> Iterator[
         for task in tasks:
             stack.enter_context(task.site.scaled_as(*(other.site for other in those)))
         yield
-
-
-def _marks_of(samples: Samples) -> Marks | None:
-    tensors = list(tensors_in(samples.tensors))
-    if not tensors:
-        return None
-    parts = [one.detach().cpu().contiguous().flatten().view(torch.uint8).numpy() for one in tensors]
-    rows = zip(*(part.reshape(len(samples), -1) for part in parts), strict=True)
-    return np.frombuffer(b"".join(blake3.blake3(b"".join(row)).digest(8) for row in rows), "<u8")

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.sitedata.trained_rows import read_privacy
+from p2pnode.sitedata.privacy_record import read_privacy
 from tests.releases.resuming import assert_one_certified_model, resume
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("full_rounds")]

@@ -110,8 +110,6 @@ def plan(
         print_status(
             "[bold]genesis[/]", f"{nodes} nodes, f = {byzantine}, {recipe}; the training is that of the options"
         )
-    if chosen.keep_best and chosen.privacy and chosen.recipe in (None, "consensus"):
-        chosen |= {"score_every": 1}  # such a network must state an interval, and the forecast depends on none
     rate = None if link is None else bits_per_second(link)
     script, size = script_of(context), None if parameters is None else parameter_count(parameters)
     if size is not None:

@@ -22,16 +22,16 @@ TASKS_WITHOUT_FILES = ("digits", "regression")
 def _keeps_interval(old: Choices, new: Choices) -> bool:
     """A default interval follows the next experiment's steps and privacy."""
     usual = scoring.is_default_interval(old.score_every, old.steps, keep_best=old.keep_best)
-    return with_recipe(old, new) and not usual and not (old.score_every and "privacy" in new.given)
+    return with_recipe(old, new) and not usual and not (old.score_every and new.privacy)
 
 
 _SCORES = (
     SCORED_MODEL,
     Need(
         "privacy",
-        lambda c: c.score_every is not None or not c.privacy,
-        "it needs the sites' scores, and --privacy does not cover their held-out data",
-        ("add --score-every ROUNDS if these may be revealed",),
+        lambda c: not c.privacy or (c.score_every is not None and not c.facts.new),
+        "it needs the sites' scores, which the noise of --privacy does not cover",
+        ("leave --privacy out",),
     ),
     Need(
         "scores",
@@ -171,7 +171,15 @@ class NetworkFields(GenesisTable):
             example=2,
             metavar="ROUNDS",
             idle=0,
-            needs=(SCORED_MODEL,),
+            needs=(
+                SCORED_MODEL,
+                Need(
+                    "privacy",
+                    lambda c: not (c.privacy and c.facts.new),
+                    "the noise of --privacy does not cover the sites' scores",
+                    ("leave --privacy out",),
+                ),
+            ),
             off_at_zero=True,
             inherit=_keeps_interval,
             weakens=(

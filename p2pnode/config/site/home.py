@@ -90,7 +90,7 @@ class Home(_Folder):
     proposals = _RunFile("proposals.json", "The open changes of the network, as the node knows them, JSON.")
     privacy = _File(
         "privacy.json",
-        "The noise of each private run, and hashes of the rows that it trained on, JSON. Keep it with the journal.",
+        "The noise of each private run and schema, JSON. Keep it with the journal.",
     )
     masked_sums = _File(
         "masked-sums.json", "The members in the sums of each masked run, JSON. Keep it with the journal."

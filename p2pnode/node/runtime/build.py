@@ -141,8 +141,6 @@ def build_node(
     except BaseException:
         stores.signer.close()
         raise
-    if prepared.withholds_scores:
-        member = replace(member, config=config.model_copy(update={"share_scores": False}))
     parts = node_parts(member, stores, length, partial(_resume, prepared), worker_thread, stopped, on_step, tamper)
     parts = replace(parts, drivers=[*parts.drivers, _LastTally], site=prepared.site)
     if script is not None:

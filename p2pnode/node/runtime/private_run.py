@@ -3,8 +3,6 @@
 The journal of signatures has the steps that the node took part in, in each network. The file `privacy.json` has the
 noise of each run, and `p2pnode.training.differential_privacy.ledger` adds both up. So a restart spends nothing twice,
 and a lost file ends the home's private runs instead of renewing its budget.
-
-The file also has marks of the rows that these runs trained on, so that no score reveals them later.
 """
 
 import os
@@ -18,7 +16,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, unless_bad
 from p2pnode.legacy.formats import PRIVACY
 from p2pnode.sitedata.site_task import SiteTask
-from p2pnode.sitedata.trained_rows import KEY, TrainedRows, protected_group, read_privacy
+from p2pnode.sitedata.privacy_record import KEY, PrivacyRecord, protected_group, read_privacy
 from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.training.differential_privacy.ledger import Ledger, PrivateRun, paid_scales
@@ -73,41 +71,12 @@ def private_sums(
     return PrivateSums(budget, secret, used * run.local_steps, run.first_step * run.local_steps)
 
 
-def record_rows(
-    home: Home, genesis: Genesis, key: bytes, used_steps: Mapping[bytes, int], task: SiteTask
-) -> Finding | None:
-    """Before a private run trains, remember on which rows. Returns why the site must share no scores, if it must not.
-
-    Args:
-        key, used_steps: as for `conflicts`.
-
-    Raises:
-        DiskError: if the disk fails.
-    """
-    if genesis.training.privacy is None or task.name in TASKS:  # the test set of a built-in task is fixed
-        return None
-    (before, runs), split = _read(home), task.split()
-    spent = {network.hex() for network in Ledger(key, runs, used_steps).spent}
-    own = {genesis.network.hex(), genesis.first_network.hex(), *(one for one in spent if exists(home.changes / one))}
-    rows = before
-    if not (spent & own).issubset(rows.networks) and not task.site.is_unchanged:
-        rows = rows.model_copy(update={"lost": True})
-    doubt = rows.doubt(split, spent - own)
-    if (rows := rows.after(split, own, sure=doubt is None)) != before:
-        _write(home, rows, runs)
-    if doubt is None:
-        return None
-    return Finding(
-        "privacy.scores-kept", "note", f"this site shares no scores, which have no noise: {doubt[0]}", doubt[1]
-    )
-
-
 def _ledger(home: Home, genesis: Genesis, key: bytes, used_steps: Mapping[bytes, int]) -> Ledger:
     rows, runs = _read(home)
     return Ledger(key, runs, used_steps, home.privacy, protected_group(home, genesis), rows.scales)
 
 
-def _read(home: Home) -> tuple[TrainedRows, dict[bytes, PrivateRun]]:
+def _read(home: Home) -> tuple[PrivacyRecord, dict[bytes, PrivateRun]]:
     rows, values = read_privacy(home)
     try:
         return rows, {bytes.fromhex(network): check(PrivateRun, run, home.privacy) for network, run in values.items()}
@@ -117,7 +86,7 @@ def _read(home: Home) -> tuple[TrainedRows, dict[bytes, PrivateRun]]:
         ) from error
 
 
-def _write(home: Home, rows: TrainedRows, runs: Mapping[bytes, PrivateRun]) -> None:
+def _write(home: Home, rows: PrivacyRecord, runs: Mapping[bytes, PrivateRun]) -> None:
     entries = {network.hex(): run.model_dump() for network, run in runs.items()}
     content = dump_json({"version": PRIVACY.version, **entries, KEY: rows.model_dump()}, indent=2)
     replace_file(home.privacy, lambda fd: write_all(fd, content.encode() + b"\n"))

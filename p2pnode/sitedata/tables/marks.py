@@ -1,6 +1,6 @@
 """Computes a 64-bit hash, called a mark, for each row of a table.
 
-The marks decide which rows are for training and which are for testing, and they identify the rows in a later run.
+The marks decide which rows are for training and which are for testing.
 """
 
 from collections import Counter

@@ -16,7 +16,6 @@ from p2pnode.sitedata.tables.marks import mixed, row_marks, told_apart
 from p2pnode.sitedata.tables.reading.cells import NO_NUMBER, require_few_inputs
 from p2pnode.sitedata.tables.reading.files import read_cells
 from p2pnode.sitedata.tables.reading.values import DecimalMark, Values, distinct
-from p2pnode.sitedata.trained_rows import Marks, Split
 from p2pnode.sitedata.wording import listed
 
 SCALED_MAX = 10.0
@@ -36,7 +35,6 @@ class SiteTable:
         samples: rows in the files, with those that lack a target.
         notes: what the owner should know of them.
         patients: for each test row a number that the rows of one patient share; None if the schema has no group.
-        split: None if the rows have no marks.
         tests_are_copies: whether the test table is the training table once more, so that the model has all rows.
         train_patients: the same as `patients`, for the training rows.
         tests_repeat: whether every test row is also a training row.
@@ -49,7 +47,6 @@ class SiteTable:
     samples: int
     notes: tuple[str, ...]
     patients: Numbers | None = None
-    split: Split | None = None
     tests_are_copies: bool = False
     train_patients: Numbers | None = None
     tests_repeat: bool = False
@@ -71,19 +68,14 @@ class _Labelled:
 
     Args:
         lots, patients: a number in [0, 1] for each row, and for its patient if the schema has a group.
-        marks, idle: of these rows, and of those without a target; empty unless they are needed.
         samples: all rows of the file.
-        reading: as in `Cells`.
     """
 
     rows: Numbers
     lots: Numbers
     patients: Numbers | None
-    marks: Marks
-    idle: Marks
     samples: int
     notes: tuple[str, ...]
-    reading: Mapping[str, str | int]
 
 
 def target_of(schema: DataSchema) -> Column:
@@ -136,21 +128,19 @@ def load_table(
     encoding: str | None = None,
     *,
     by_schema: bool = False,
-    marked: bool = False,
 ) -> SiteTable:
     """Read a site's table. Without a file of test rows, a share of its rows or patients is kept for testing.
 
     Args:
         by_schema: whether only the schema's columns decide which rows these are. Then edits of other columns move no
             row, but another schema moves many, which a private run must avoid. By default all of a row's cells decide.
-        marked: whether the table needs a `split`.
 
     Raises:
         ConfigError: if a file does not fit the schema, or has too few rows.
     """
 
     def read(file: Path) -> _Labelled:
-        return _labelled(open_table(file, schema, decimal, encoding), schema, by_schema=by_schema, marked=marked)
+        return _labelled(open_table(file, schema, decimal, encoding), schema, by_schema=by_schema)
 
     own = read(path)
     rows, patients = own.rows, own.patients
@@ -167,11 +157,9 @@ def load_table(
             raise ConfigError(
                 f"{path}: {what} are too few to train and to test", remedy="add rows", code="table.too-few-rows"
             )
-        marks = own.marks[order] if marked else own.marks
-        split = Split(marks[tested:], marks[:tested], own.idle, reading=own.reading) if marked else None
         trained = None if own.patients is None else own.patients[order[tested:]]
         train, held_out = rows[order[tested:]], rows[order[:tested]]
-        return SiteTable(train, held_out, own.samples, own.notes, patients, split, train_patients=trained)
+        return SiteTable(train, held_out, own.samples, own.notes, patients, train_patients=trained)
     other = read(test)
     notes, copies = [*own.notes, *other.notes], np.isin(_lots(other.rows, schema), _lots(rows, schema))
     if copies.all():
@@ -183,8 +171,6 @@ def load_table(
             f"{test}: {both.size:,} of its patients in {schema.group!r} are also in {path}, so the test flatters the "
             "model. Remedy: keep all rows of a patient in one file, or leave out --test-table"
         )
-    idle = np.append(own.idle, other.idle)
-    split = Split(own.marks, other.marks, idle, bool(copies.any()), own.reading) if marked else None
     # Cox's loss compares the rows of a batch, which must not be neighbours in a file that is sorted by time.
     tests = np.argsort(other.lots) if schema.loss == "cox" else slice(None)
     patients = None if other.patients is None else other.patients[tests]
@@ -192,7 +178,7 @@ def load_table(
     trained, repeat = None if own.patients is None else own.patients[order], bool(copies.all())
     copied = copies[tests] & (is_copy or _are_beyond_chance(copies, rows, schema))
     train, held_out = rows[order], other.rows[tests]
-    return SiteTable(train, held_out, samples, tuple(notes), patients, split, is_copy, trained, repeat, copied)
+    return SiteTable(train, held_out, samples, tuple(notes), patients, is_copy, trained, repeat, copied)
 
 
 def _are_beyond_chance(copies: NDArray[np.bool_], rows: Numbers, schema: DataSchema) -> bool:
@@ -203,7 +189,7 @@ def _are_beyond_chance(copies: NDArray[np.bool_], rows: Numbers, schema: DataSch
     return bool(copies.mean() > _BEYOND_CHANCE * counts[counts > 1].sum() / len(rows))
 
 
-def _labelled(values: Values, schema: DataSchema, *, by_schema: bool, marked: bool) -> _Labelled:
+def _labelled(values: Values, schema: DataSchema, *, by_schema: bool) -> _Labelled:
     path, target = values.cells.path, target_of(schema)
     rows, notes = matrix(values, schema.row_columns), list(values.cells.notes)
     unlabelled = np.isnan(rows[:, -1])
@@ -222,17 +208,13 @@ def _labelled(values: Values, schema: DataSchema, *, by_schema: bool, marked: bo
         site_notes.require_known_categories(values, column, cells)
     notes += site_notes.of_table(values, schema, rows)
     rows = rows[~unlabelled] if unlabelled.any() else rows
-    marks = idle = np.empty(0, np.uint64)
-    if marked or not by_schema:
-        marks = row_marks(values.cells)
-        marks, idle = marks[~unlabelled], marks[unlabelled]
-    lots, patients = _lots(rows, schema) if by_schema else marks / 2.0**64, None
+    lots, patients = _lots(rows, schema) if by_schema else row_marks(values.cells)[~unlabelled] / 2.0**64, None
     if schema.group is not None:
         patients = _patients(values, schema.group)[~unlabelled]
         if (unknown := np.isnan(patients)).any():
             patients[unknown] = _lots(rows[unknown], schema) if by_schema else lots[unknown]
             notes.append(f"{path}: {unknown.sum():,} rows have no {schema.group!r}, so each counts as another patient")
-    return _Labelled(rows, lots, patients, marks, idle, len(unlabelled), tuple(notes), values.cells.reading)
+    return _Labelled(rows, lots, patients, len(unlabelled), tuple(notes))
 
 
 def _patients(values: Values, group: str) -> Numbers:

@@ -33,7 +33,7 @@ from p2pnode.sitedata.tables.regression.site_model import Blur, SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.small_cells import Patients
 from p2pnode.sitedata.tables.rows import SiteTable, features, inputs_of, labels, load_table, quantities, target_of
-from p2pnode.sitedata.trained_rows import Split, protected_group, read_privacy
+from p2pnode.sitedata.privacy_record import protected_group, read_privacy
 from p2pnode.sitedata.wording import listed, outcome_names
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.parameters import weights
@@ -111,7 +111,6 @@ class TableTask(SiteTask):
 
     Attributes:
         outcome, patients: of the test rows: the columns after the features, and as in `SiteTable`.
-        marks: of the rows in the files, in a private run.
         train_outcome, train_patients: the same as `outcome` and `patients`, of the training rows.
         tests_repeat: as in `SiteTable`.
         loaded: the rows in their own units, if the network fits by Newton's method.
@@ -120,14 +119,10 @@ class TableTask(SiteTask):
     schema: DataSchema
     outcome: Numbers
     patients: Numbers | None
-    marks: Split | None = None
     train_outcome: Numbers
     train_patients: Numbers | None = None
     tests_repeat: bool = False
     loaded: SiteTable | None = None
-
-    def split(self) -> Split | None:
-        return self.marks
 
     @property
     def scaler(self) -> Scaler:
@@ -347,7 +342,7 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     test_file = None if config.test_table is None else home.path / Path(config.test_table).expanduser()
     file, private = home.path / Path(config.table).expanduser(), genesis.training.privacy is not None
     by_schema = not private or read_privacy(home)[0].by_schema
-    table = load_table(schema, file, test_file, config.decimal, config.encoding, by_schema=by_schema, marked=private)
+    table = load_table(schema, file, test_file, config.decimal, config.encoding, by_schema=by_schema)
     classes, parts = target_of(schema).classes, (table.train, table.test)
     width = {None: 1, "poisson": 2, "cox": 3}[schema.loss]
     tensors = [
@@ -391,7 +386,6 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
         schema=schema,
         outcome=table.test[:, len(schema.columns) :].copy(),
         patients=table.patients,
-        marks=table.split,
         train_outcome=table.train[:, len(schema.columns) :].copy(),
         train_patients=table.train_patients,
         tests_repeat=table.tests_repeat,

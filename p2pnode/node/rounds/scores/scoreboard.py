@@ -114,7 +114,7 @@ class Terms:
             genesis.score_every or 0,
             genesis.keep_best,
             genesis.stop_after,
-            config.share_scores,
+            config.share_scores and genesis.training.privacy is None,  # No noise covers scores.
             config.evaluate_every > 0 or genesis.keep_best or genesis.rollback,
             genesis.training.task not in (TABLE_TASK, *TASKS),
             genesis.training.privacy is not None,

@@ -83,15 +83,12 @@ class Prepared:
         site: the node's data; None if only the user's own loop knows them.
         opening: the node's part in the opening round; None if there is no such round.
         examiner: scores the model; None leaves that to the built-in trainer.
-        withholds_scores: whether the site may not share its scores, because an earlier private run has trained on the
-            rows that it would score.
     """
 
     learner: Learner
     site: SiteData | None
     opening: ExtraRound | None
     examiner: Examiner | None = None
-    withholds_scores: bool = False
 
 
 def choose_threads(member: AdmittedMember, *, of_a_script: bool) -> None:
@@ -125,12 +122,11 @@ def prepare_learner(
         ConfigError: if the task or the data do not fit the network.
     """
     home, genesis, log = member.home, member.genesis, member.log
-    private = record_rows = None
+    private = None
     if keeps_privacy_ledger(home, genesis):
         from p2pnode.node.runtime import private_run  # Other nodes never load differential privacy.
 
         private = partial(private_run.private_sums, home, genesis, member.key, used_steps)
-        record_rows = partial(private_run.record_rows, home, genesis, member.key.public_key, used_steps)
     stages = ["loads its task"]
 
     @user_code_errors()
@@ -147,12 +143,6 @@ def prepare_learner(
     with reminding(remind):
         prepared = worker_thread.submit(build).result()
     keep_inputs(home, genesis)
-    learner = prepared.learner
-    if record_rows is not None and isinstance(learner, Trainer) and isinstance(learner.task, SiteTask):
-        note = record_rows(learner.task)
-        if note is not None and genesis.score_every and member.config.share_scores:
-            log.warning("scores kept", code=note.code, reason=note.message)
-            prepared = replace(prepared, withholds_scores=True)
     if prepared.site is not None:
         prepared.site.begin(log)
     return prepared
