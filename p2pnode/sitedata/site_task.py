@@ -4,9 +4,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, fields, replace
 
-import blake3
-import numpy as np
-import torch
 from torch import Tensor, nn
 
 from p2pnode.config.site.node_config import NodeConfig
@@ -16,8 +13,6 @@ from p2pnode.sitedata.evaluation.comparison import Comparison, Scores, compare_s
 from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc, curves
 from p2pnode.sitedata.site import SiteData
-from p2pnode.training.datasets.batches import tensors_in
-from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.extra_round import ExtraRound
 from p2pnode.training.parameters.flat_model import copied
 from p2pnode.training.tasks.task import Task

@@ -41,4 +41,4 @@ def test_network_with_shared_noise_resumes_to_a_certified_model_within_its_budge
     for (rows, runs), released in zip(map(read_privacy, homes), before, strict=True):
         assert list(runs) == [network]
         assert runs[network].items() >= released[network].items(), "the key and the plan of the noise stay the same"
-        assert rows.model_dump().items() >= released["rows"].items()
+        assert rows.by_schema == released["rows"]["by_schema"]

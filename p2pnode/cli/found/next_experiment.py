@@ -39,8 +39,8 @@ from p2pnode.node.membership.founding.past import unused_seed
 from p2pnode.node.membership.founding.regrouping import with_known_cards
 from p2pnode.node.membership.founding.terms import changes
 from p2pnode.node.task_code import needs_code, script_folder
-from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.sitedata.privacy_record import read_privacy
+from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.training.tasks import registry
 
 commands = typer.Typer(

@@ -133,7 +133,8 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
         )
     else:
         limit = f"ε = {training.privacy:g}, δ = {training.delta:g}"
-        yield "updates", f"{sent} Noise limits what they reveal about any one sample: {limit}."
+        unit = "person" if training.data is not None and training.data.group else "sample"
+        yield "updates", f"{sent} Noise limits what they reveal about any one {unit}: {limit}."
     if genesis.recipe.gradient_weighting:
         yield (
             "gradients",
@@ -200,17 +201,16 @@ def _of_matrices(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[
 
 def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:
     """Yield the topic and text that disclose the site's scores of the common model, if the site shares them."""
-    if genesis.score_every and (config is None or config.share_scores):
+    if genesis.score_every and genesis.training.privacy is None and (config is None or config.share_scores):
         rounds = "round" if genesis.score_every == 1 else f"{genesis.score_every} rounds"
         early = [str(one) for one in EARLY_ROUNDS if genesis.rollback and one < genesis.score_every]
         rounds += f" and in round {', '.join(early)}" * bool(early)
         vote = " They also learn whether it finds the last model much worse than the best." * genesis.rollback
-        uncovered = " The privacy budget does not cover them." * (genesis.training.privacy is not None)
         yield (
             "scores",
             f"Every {rounds}, when a script hands them in, and at the end: the common model's loss "
             "and metrics on this site's test data, or else its training data, and their number, readable by all "
-            f"members.{vote}{uncovered} "
+            f"members.{vote} "
             "`share_scores = false` in node.toml keeps them at the site.",
         )
         if genesis.leave_one_out:
@@ -276,8 +276,8 @@ def _uncovered(genesis: Genesis) -> Iterator[tuple[str, str]]:
     text = "The privacy budget does not cover the number of samples, which the noise and the settings may show."
     if schema is not None and (schema.columns or schema.classes):
         text += (
-            " Nor does it cover the schema: its categories, centres and scales may come from the data of the site that "
-            "made the genesis, without noise. The other sites add nothing to it."
+            " Nor does it cover the schema's categories and classes, which may come from the data of the site that "
+            "made the genesis. The other sites add nothing to them."
         )
     yield "not covered", text
 

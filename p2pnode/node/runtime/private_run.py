@@ -15,13 +15,11 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, unless_bad
 from p2pnode.legacy.formats import PRIVACY
-from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.privacy_record import KEY, PrivacyRecord, protected_group, read_privacy
-from p2pnode.system.files import exists, replace_file, write_all
+from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.training.differential_privacy.ledger import Ledger, PrivateRun, paid_scales
 from p2pnode.training.differential_privacy.private_gradients import SECRET_BYTES, PrivateSums
-from p2pnode.training.tasks.registry import TASKS
 
 _PURPOSE = "p2pnode 2026 samples and noise of a private run"
 

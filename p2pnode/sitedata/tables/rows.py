@@ -1,6 +1,5 @@
 """A table's rows in the terms of a schema: checked, split into training and test rows, and encoded for the model."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -20,6 +20,7 @@ from p2pnode.sitedata.cohort import summarize
 from p2pnode.sitedata.evaluation import measures
 from p2pnode.sitedata.evaluation.baseline import train_alone
 from p2pnode.sitedata.evaluation.comparison import Coefficient, Comparison, Models, Scores, compare_scores
+from p2pnode.sitedata.privacy_record import protected_group, read_privacy
 from p2pnode.sitedata.site import Counts, SiteData, data_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import Numbers, Scaler
@@ -33,7 +34,6 @@ from p2pnode.sitedata.tables.regression.site_model import Blur, SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.small_cells import Patients
 from p2pnode.sitedata.tables.rows import SiteTable, features, inputs_of, labels, load_table, quantities, target_of
-from p2pnode.sitedata.privacy_record import protected_group, read_privacy
 from p2pnode.sitedata.wording import listed, outcome_names
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.parameters import weights

@@ -22,7 +22,7 @@ def disclosed(genesis, **settings):
 def test_new_network_shares_scores_and_says_so_unless_it_is_private_or_told_not_to():
     assert (new().score_every, new(stop_after=3).score_every, new(stop_after=3).keep_best) == (10, 5, True)
     assert "Every 10 rounds" in disclosed(new())
-    assert "budget does not cover them" in disclosed(new(privacy=2.0, score_every=7))
+    assert not disclosed(new(privacy=2.0, score_every=7))
     assert not any([disclosed(new(privacy=2.0)), disclosed(new(score_every=0)), disclosed(new(), share_scores=False)])
     silent = new(score_every=0).model_dump()
     assert genesis_of(silent, silent["members"]).score_every == 0  # as when an invitation's draft gets its members
@@ -39,7 +39,7 @@ def test_genesis_without_the_settings_shares_nothing_and_does_not_mention_them()
     ("values", "code", "remedy"),
     [
         ({"recipe": "dsgd", "keep_best": True}, "conflict.keep-best.rounds", "--recipe consensus"),
-        ({"privacy": 2.0, "keep_best": True}, "conflict.keep-best.privacy", "--score-every"),
+        ({"privacy": 2.0, "keep_best": True}, "conflict.keep-best.privacy", "leave --privacy out"),
         ({"score_every": 0, "stop_after": 2}, "conflict.stop-after.scores", "--score-every 1"),
     ],
 )

@@ -11,8 +11,8 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.membership.network_creation import genesis_of
 from p2pnode.node.runtime.private_run import pay_for_scales, private_sums
 from p2pnode.node.runtime.task_setup import build_trainer, site_task
-from p2pnode.sitedata.tables.schedule import without_noise
 from p2pnode.sitedata.privacy_record import read_privacy
+from p2pnode.sitedata.tables.schedule import without_noise
 from p2pnode.training.differential_privacy.accountant import Spending
 
 pytestmark = pytest.mark.long

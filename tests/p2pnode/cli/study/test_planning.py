@@ -81,18 +81,6 @@ def test_plan_with_overlap_says_whether_the_rounds_hide_the_exchange(call, monke
     assert "plan it with --recipe consensus" in told("--link", "1Mbit", "--byzantine", 0)
 
 
-def test_private_network_that_keeps_its_best_round_can_be_planned(call, monkeypatch):
-    class Measures(Exception):
-        pass
-
-    def stop(*_, **__):
-        raise Measures
-
-    monkeypatch.setattr("p2pnode.testbed.planning.plan.of_task", stop)
-    with pytest.raises(Measures):
-        pytest.fail(call("plan", "--privacy", 16, "--keep-best")[2])
-
-
 def test_plan_takes_a_number_of_parameters_and_prints_no_exponents(call, monkeypatch):
     def calibrate(subject, recipe, nodes, f, aggregations, **_):
         return Calibration(0.0, dict.fromkeys(aggregations, 1e4), 1e-5, 1e-4, 1e-9, 1e-9, 1e-5, 0.0, cores=2)

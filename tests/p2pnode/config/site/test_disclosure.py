@@ -70,7 +70,11 @@ def test_page_for_data_protection_has_a_row_for_each_topic():
         ({"recipe": "trimmed", "average_samples": 100.0}, "counts", "training samples"),
         ({"privacy": 2.0}, "updates", "ε = 2, δ = 1e-05"),
         ({"privacy": 2.0}, "not covered", "number of samples"),
-        ({"privacy": 2.0, "task": "table", "data": TABLE | {"statistics": None}}, "not covered", "centres and scales"),
+        (
+            {"privacy": 2.0, "task": "table", "data": TABLE | {"statistics": None}},
+            "not covered",
+            "categories and classes",
+        ),
         ({"recipe": "resam"}, "updates", "gradient and model"),
         ({"recipe": "ipg"}, "updates", "Hessian"),
         ({"task": "table", "data": TABLE}, "statistics", "standard deviation"),
