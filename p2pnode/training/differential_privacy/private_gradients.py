@@ -205,7 +205,7 @@ class PrivateSums:
         at most one clipped gradient. `persons` has a number for each sample, which the samples of one person share.
         """
         order = persons.argsort(stable=True)
-        counts = persons[order].unique_consecutive(return_counts=True)[1]
+        counts = torch.unique_consecutive(persons[order], return_counts=True)[1]
         picks = words(self._stream(b"own sample", number), 0, len(counts)) % counts.numpy().astype(np.uint64)
         picked = order[counts.cumsum(0) - counts + torch.from_numpy(picks.astype(np.int64))]
         return picked[self.sample(number, len(counts))]

@@ -92,7 +92,7 @@ class Task:
 
     def units(self, indices: Tensor) -> int:
         """Returns how many persons these training samples have, or their own number if the task names no persons."""
-        return len(indices if self.persons is None else self.persons[indices].unique())
+        return len(indices if self.persons is None else torch.unique(self.persons[indices]))
 
     def defaults_on(self, device: torch.device) -> AbstractContextManager[object]:
         """Returns the context in which the model and the loss run if the model is on this device.
