@@ -72,7 +72,7 @@ def _settings(case):
         "--recipe=consensus",
         "--steps=3",
         *["--secure-aggregation"] * case.masks,
-        *["--privacy=3"] * case.privacy,
+        *["--privacy=50"] * case.privacy,  # A small budget would hide the scales of so few rows.
     ]
     return options + (["--target=ill"] if case.kind == "table" else ["--local-steps=2"])
 
