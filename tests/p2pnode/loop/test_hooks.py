@@ -30,7 +30,8 @@ def hooks_of(*owners):
 def use_everything(loop, head, of_head):
     scaler = torch.amp.GradScaler("cpu")
     for _ in range(3):
-        scaler.scale(head(loop.loss())).backward()
+        scaler.scale(loss := loop.loss()).backward()
+        scaler.scale(head(loss.detach())).backward()
         scaler.step(of_head)
         scaler.step(loop.optimizer)
         scaler.update()
