@@ -1,6 +1,7 @@
 """Turns the choices for a new network, and the facts of its task and data, into the values of its genesis."""
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 from p2pnode.aggregation import registry as rules
@@ -60,7 +61,7 @@ def genesis_values(chosen: Choices, facts: Facts, schedule: Schedule) -> tuple[d
     notes += noise_notes(chosen)
     if facts.own_optimiser or facts.source == "script":  # The user's optimizer keeps its own schedule.
         chosen |= {"lr_cooldown": 0.0}
-    chosen |= schedule(chosen.template, {name: chosen[name] for name in SCHEDULE})
+    chosen |= schedule(replace(chosen.template, local_steps=chosen.gradients), {one: chosen[one] for one in SCHEDULE})
     chosen |= {"average_samples": chosen.average_samples or None, "lr_cooldown": chosen.lr_cooldown or 0.0}
     chosen |= {"proximal": chosen.proximal or None}
     if chosen.rule is not None and is_code_reference(chosen.rule):

@@ -54,6 +54,7 @@ class RecipeTemplate:
         note: an assumption that no guard can check, for users.
         patient: whether a new asynchronous network waits for all members; see `p2pnode.protocols.steps.patience`.
         lr_cooldown: of a new network that uses the node's own SGD, and has no other schedule.
+        drafted_local_steps: They replace `local_steps` in a network that a command creates, whose genesis states them.
     """
 
     broadcast: str
@@ -71,6 +72,7 @@ class RecipeTemplate:
     consensus: bool = False
     patient: bool = False
     lr_cooldown: float = 0.0
+    drafted_local_steps: int | None = None
 
 
 def _of_gradients(rule: str, title: str, bound: str) -> RecipeTemplate:
@@ -86,6 +88,7 @@ RECIPES: dict[str, RecipeTemplate] = {
         "averaging agreement by trimmed mean over signed echo, n ≥ 4f+1",
         patient=True,
         lr_cooldown=0.5,
+        drafted_local_steps=10,
     ),
     "consensus": RecipeTemplate(
         "signed-echo",

@@ -10,7 +10,7 @@ import uvloop
 from p2pnode.config.draft import genesis_values
 from p2pnode.config.genesis import RecipeSettings
 from p2pnode.config.settings.declaration import Facts
-from p2pnode.config.settings.table import choose
+from p2pnode.config.settings.table import choose, inherited
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.steps import step_engine
 from p2pnode.node.steps.resume import start_wait
@@ -52,6 +52,28 @@ def test_only_a_new_genesis_has_the_new_rule_and_waits(chosen, existing, new):
 def test_rate_cools_down_only_if_it_has_no_other_schedule(task, chosen, facts, cooldown):
     values, _ = genesis_values(choose(**chosen), Facts(new=True, source="task", **facts), TASKS[task].schedule)
     assert (values["training"]["lr_cooldown"], values["training"]["steps"]) == (cooldown, TASKS[task].steps)
+
+
+@pytest.mark.parametrize(
+    ("chosen", "source", "local_steps", "lr"),
+    [
+        ({}, "task", 10, 0.05),
+        ({}, "script", 10, 0.05),
+        ({"local_steps": 1}, "task", 1, 0.5),
+        ({"staleness": 1}, "task", None, 0.5),
+        ({"slices": 2}, "task", None, 0.5),
+        ({}, "table", None, 0.5),
+    ],
+)
+def test_draft_states_ten_local_steps_and_one_option_brings_the_papers_settings_back(chosen, source, local_steps, lr):
+    facts = Facts(new=True, source=source)
+    values, _ = genesis_values(choose(recipe="trimmed", **chosen), facts, TASKS["mnist-mlp"].schedule)
+    assert (values["recipe"]["local_steps"], values["training"]["lr"]) == (local_steps, lr)
+
+
+def test_genesis_without_local_steps_has_one_and_so_has_its_next_run():
+    old = choose(recipe="trimmed", steps=9)
+    assert (old.gradients, inherited(old, choose(), ())["local_steps"]) == (1, 1)
 
 
 def test_node_waits_at_a_start_but_not_after_a_change_and_by_default_not_in_an_existing_network():

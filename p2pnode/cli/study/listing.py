@@ -164,7 +164,7 @@ def _recipes() -> list[Entry]:
                     {"what": one.what, "broadcast": one.broadcast, "rule": one.rule} for one in recipe.exchanges
                 ],
                 "batch_grows": recipe.batch_grows,
-                "local_steps": recipe.local_steps,
+                "local_steps": preset.drafted_local_steps or recipe.local_steps,
                 "placement": recipe.momentum_placement,
                 "momentum": preset.momentum,
                 "nodes_min": {str(f): _least(name, f) for f in _EXAMPLE_F},
@@ -206,8 +206,8 @@ def _task_cells(entry: Entry) -> list[Text]:
     decay = f" / (1 + ⌊t/{entry['lr_decay_every']}⌋)" if entry["lr_decay_every"] else ""
     about = Text(f"{entry['summary']}\n")
     about.append(f"{entry['steps']} steps, batch {entry['local_batch']}, momentum {entry['momentum']}, ", style="dim")
-    in_rounds = f", in consensus {entry['consensus_lr']}" if entry.get("consensus_lr") else ""
-    about.append(f"lr {entry['lr']}{decay}{in_rounds}\n", style="dim")
+    local = f", with local steps {entry['local_lr']}" if entry.get("local_lr") else ""
+    about.append(f"lr {entry['lr']}{decay}{local}\n", style="dim")
     files = "--data-dir" if entry["needs_data_dir"] else "none"
     return [about, Text("–" if entry["parameters"] is None else f"{entry['parameters']:,}"), Text(files)]
 

@@ -200,6 +200,7 @@ def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> Sweep:
         changes = possible or tuple(CHANGES)  # `checked` says why not
     if changes:
         in_turn = tuple(attacks for attacks in in_turn if TWINS not in attacks)
+    training = training_settings(chosen.task, recipe, runs.steps, chosen.local_steps, **settings) if train else None
     return Sweep(
         committee.nodes,
         committee.byzantine,
@@ -211,7 +212,7 @@ def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> Sweep:
         broadcast,
         rule,
         sub_rounds,
-        training_settings(chosen.task, recipe, runs.steps, **settings).for_new_network(recipe, f) if train else None,
+        training and training.for_new_network(recipe, f),
         chosen.task if is_code_reference(chosen.task) else None,
         chosen.data_dir,
         runs.device,

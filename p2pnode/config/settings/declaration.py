@@ -130,7 +130,20 @@ class Choices(SimpleNamespace):
     @property
     def gradients(self) -> int:
         """Return the number of gradients that a node computes between two exchanges with its peers."""
-        return int(self.local_steps or (1 if self.shared_noise else self.template.local_steps))
+        return int(
+            self.local_steps or self.drafted_local_steps or (1 if self.shared_noise else self.template.local_steps)
+        )
+
+    @property
+    def drafted_local_steps(self) -> int | None:
+        """Return the local steps that a draft states for its recipe, or None if it keeps those of the recipe's papers.
+
+        Stale gradients allow only one. Slices and circles already mix the models more slowly, and the schedules of
+        tables and of private runs are fitted to one.
+        """
+        mixes_slowly = (self.slices or 1) > 1 or self.circle is not None
+        needs_one = self.staleness or mixes_slowly or self.privacy or self.facts.source == "table"
+        return self.template.drafted_local_steps if self.facts.new and not needs_one else None
 
     @property
     def exchanged(self) -> list[str]:

@@ -240,7 +240,8 @@ class RecipeFields(GenesisTable):
     local_steps: Annotated[
         Annotated[int, Field(ge=1, le=10**6)] | None,
         Setting(
-            "Gradient steps in a round, between two exchanges; default: 10 in consensus, else mostly 1.",
+            "Gradient steps in a round, between two exchanges; default: 10 in consensus and in a real network of "
+            "trimmed, else mostly 1.",
             Panel.TRAINING,
             example=2,
             idle=1,
@@ -252,6 +253,7 @@ class RecipeFields(GenesisTable):
                     ("choose a --recipe that exchanges models alone, as ce",),
                 ),
             ),
+            default=lambda c, _: c.drafted_local_steps,
             inherit=with_recipe,
             simulated=True,
             planned=True,

@@ -160,5 +160,7 @@ def weakenings(old: Choices, new: Choices) -> Iterator[Finding]:
 def inherited(old: Choices, chosen: Choices, dropped: Collection[str]) -> dict[str, Any]:
     """The present values that the next experiment keeps, but for its schedule."""
     unnamed = {name: old[name] for name in OPTIONS if name not in {*chosen.given, *dropped, *SCHEDULE}}
+    if "local_steps" in unnamed and old.template.drafted_local_steps:
+        unnamed["local_steps"] = old.gradients  # A draft would take more than a genesis that states none.
     new = chosen | unnamed
     return {name: value for name, value in unnamed.items() if OPTIONS[name].setting.inherit(old, new)}

@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2b
 from random import Random
 
@@ -145,7 +145,9 @@ class Scenario:
         return shlex.join(map(str, arguments))
 
 
-def training_settings(task: str, recipe: str, steps: int, **chosen: float | None) -> Training:
+def training_settings(
+    task: str, recipe: str, steps: int, local_steps: int | None = None, **chosen: float | None
+) -> Training:
     """Training settings for a genesis. The recipe or the task replaces each None in `chosen`.
 
     Raises:
@@ -154,7 +156,9 @@ def training_settings(task: str, recipe: str, steps: int, **chosen: float | None
     from p2pnode.training.tasks.user_task import defaults_of  # needs torch
 
     defaults = defaults_of(task)
-    values = defaults.schedule(RECIPES.get(recipe), {**chosen, "steps": steps})
+    if (template := RECIPES.get(recipe)) and local_steps:
+        template = replace(template, local_steps=local_steps)
+    values = defaults.schedule(template, {**chosen, "steps": steps})
     return check(Training, {"task": defaults.name, **values}, "training")
 
 

@@ -96,7 +96,8 @@ class Trial:
         chosen |= {"lr_decay_every": self.lr_decay_every, "clip": self.clip, "clip_samples": self.clip_samples}
         chosen |= {"privacy": self.privacy, "delta": self.delta, "balance": self._balances()}
         chosen |= {"lr_cooldown": self.lr_cooldown, "noise_multiplier": self.noise_multiplier}
-        return training_settings(self.task, self.recipe, self.steps, **chosen).for_new_network(self.recipe, self.f)
+        settings = training_settings(self.task, self.recipe, self.steps, self.options.get("local_steps"), **chosen)
+        return settings.for_new_network(self.recipe, self.f)
 
     def _balances(self) -> bool:
         chosen = choose(recipe=self.recipe, task=self.task, data_dir=self.data_dir, alpha=self.alpha)

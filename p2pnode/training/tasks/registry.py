@@ -20,6 +20,9 @@ from p2pnode.extensions.plugins import discover, distribution_of, load
 GROUP = "p2pnode.tasks"
 """Packages register plug-in tasks in this entry point group. Each entry point has the name of its task."""
 
+_MANY = 5
+"""From so many local steps on, a task's `local_lr` applies."""
+
 
 @dataclass(frozen=True)
 class TaskDefaults:
@@ -37,7 +40,7 @@ class TaskDefaults:
         lr_decay_every: The number of steps between two decays of the learning rate. Step t has the rate lr / (1 + ⌊t /
             lr_decay_every⌋). The value 0 keeps the rate constant.
         parameters: The number d of the model's parameters, for listings, or None if it is unknown.
-        consensus_lr: It replaces `lr` in `consensus`, whose local steps and outer momentum may need a lower rate.
+        local_lr: It replaces `lr` if the recipe takes many local steps, which may need a lower rate.
     """
 
     name: str
@@ -50,7 +53,7 @@ class TaskDefaults:
     lr_decay_every: int
     parameters: int | None = None
     download: str = ""
-    consensus_lr: float | None = None
+    local_lr: float | None = None
 
     @property
     def remedy(self) -> str:
@@ -73,7 +76,7 @@ class TaskDefaults:
         values |= {name: value for name, value in chosen.items() if value is not None}
         if recipe is not None and recipe.lr_cooldown and not values["lr_decay_every"]:
             values.setdefault("lr_cooldown", recipe.lr_cooldown)
-        lr = self.consensus_lr if self.consensus_lr and recipe is not None and recipe.consensus else self.lr
+        lr = self.local_lr if self.local_lr and recipe is not None and recipe.local_steps >= _MANY else self.lr
         lr = lr * (1 - values["momentum"]) / (1 - self.momentum)
         if recipe is not None and recipe.lr is not None:
             return {"lr": recipe.lr, **values}
@@ -122,7 +125,7 @@ TASKS: dict[str, TaskDefaults] = {
             local_batch=83,
             momentum=0.9,
             lr=0.5,
-            consensus_lr=0.05,
+            local_lr=0.05,
             lr_decay_every=0,
             parameters=79_510,
         ),
@@ -140,7 +143,7 @@ TASKS: dict[str, TaskDefaults] = {
             local_batch=32,
             momentum=0.9,
             lr=0.03,
-            consensus_lr=0.01,
+            local_lr=0.01,
             lr_decay_every=0,
             parameters=62_006,
             download="https://www.cs.toronto.edu/~kriz/cifar-10-binary.tar.gz",
