@@ -6,11 +6,12 @@ from typing import Annotated, TypedDict
 import typer
 
 from p2pnode.cli.console import print_status
+from p2pnode.cli.failures import failure_of, warn_of_verdicts
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.node.task_code import needs_code
-from p2pnode.storage.homes.kept_models import BEST, KeptModels, KeptScore, with_kept_model
+from p2pnode.storage.homes.kept_models import BEST, KeptModels, KeptScore, ended_with, with_kept_model
 from p2pnode.storage.homes.run_files import genesis_in, network_of, step_of
 from p2pnode.system.files import exists
 
@@ -42,12 +43,15 @@ def kept_for_export(files: Home, *, has_code: bool) -> str | None:
 
     A run with `--keep-best` stands for its best model. And only the model's code can read a script's checkpoint.
     """
-    from p2pnode.node.final_weights.keeping import ends_ruined  # It loads torch.
+    from p2pnode.node.final_weights.keeping import has_better_model  # It loads torch.
 
     genesis, index = genesis_in(files.genesis), _readable(files)
     if genesis is None or index.latest is None:
         return None
-    if genesis.resolved_recipe.consensus is None and ends_ruined(files, index, genesis.training.steps):
+    if (step := ended_with(files)) is not None:
+        warn_of_verdicts(files)
+        return str(step)
+    if failure_of(files) and has_better_model(index, genesis.training.steps):
         assert index.best is not None
         print_status(
             "[yellow]warning[/]",

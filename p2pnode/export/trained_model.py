@@ -36,6 +36,7 @@ from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
 from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.default_run import default_run
+from p2pnode.storage.homes.kept_models import ended_with, with_kept_model
 from p2pnode.storage.homes.run_files import about as about_file
 from p2pnode.storage.homes.run_files import network_of, step_of
 from p2pnode.storage.homes.runs import Runs
@@ -120,6 +121,7 @@ def load_from_home(home: Home, source: str | None = None, device: str = "auto") 
         P2PNodeError: if there is no usable checkpoint.
     """
     home = of_one_run(home)
+    home = home if (kept := ended_with(home)) is None else with_kept_model(home, kept)
     config = NodeConfig.load(home.config)
     genesis = _genesis(home, config)
     data_dir = Path(config.data_dir) if config.data_dir else None

@@ -117,6 +117,9 @@ class ResultJson(TypedDict):
     is missing. Skipped steps do not count if the model is certified. It is null for a successful run."""
     certified: bool | None
     """Whether a quorum signed this site's final model; null if the network signs none."""
+    kept_step: NotRequired[int | None]
+    """The step of the kept model with which a site of an asynchronous recipe has ended, because the last one was
+    ruined. It is null otherwise."""
     computing_share: float | None
     """The share of the time that went to local steps, between the first and the last step after the latest start."""
     used_by_peers: UsedByPeersJson

@@ -31,7 +31,7 @@ from p2pnode.sitedata.statistics import Scaler
 from p2pnode.storage.homes import run_files
 from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.default_run import default_run
-from p2pnode.storage.homes.kept_models import KeptModels, with_kept_model
+from p2pnode.storage.homes.kept_models import KeptModels, ended_with, with_kept_model
 from p2pnode.storage.homes.runs import Run, Runs
 from p2pnode.storage.start_file import StartFile, write_parts
 from p2pnode.system.files import exists
@@ -364,6 +364,12 @@ def _to_continue(home: Home) -> Certified:
             remedy=f"{_WITHOUT}. To keep earlier training, give --kept best. Or give --start that run's "
             f"{model.files.sound_model.name}, if it has one, or a file from "
             f"`p2pnode export {quoted(home.path)} FILE --run NUMBER`",
+            code="continue.failed-run",
+        )
+    if ended_with(model.files) is not None:
+        raise ConfigError(
+            f"--continue: this site has found the certified model of run {model.number} ruined",
+            remedy="give --kept best in its place",
             code="continue.failed-run",
         )
     warn_of_verdicts(model.files)

@@ -379,8 +379,7 @@ class NodeThread(Backend):
             raise P2PNodeError(
                 "the node left before its network finished", remedy=f"see {self._home.log}", code="attach.node-left"
             )
-        # The node has saved a certified model itself.
-        if not self.result.certified:
+        if not self.result.has_saved_model:
             save_final(self._home, self._genesis, self._model.module, self._completed)
         if self._completed < self._genesis.training.steps:
             text = f"the members removed this site after round {self._completed}. The model is that round's"

@@ -11,10 +11,9 @@ from p2pnode.legacy.formats import NewerFormat
 from p2pnode.monitoring.log import Log
 from p2pnode.node.final_weights.saving import final_content, folder_description
 from p2pnode.node.rounds.scores.claims import Score
-from p2pnode.node.rounds.scores.verdicts import PAST_ITS_BEST, is_much_worse
+from p2pnode.node.rounds.scores.verdicts import is_much_worse
 from p2pnode.protocols.rounds.transfers.retention import HOME_MODELS
 from p2pnode.storage.homes.kept_models import KeptModels, KeptScore, model_file, with_kept_model
-from p2pnode.storage.homes.run_files import about
 from p2pnode.system.files import make_folder
 from p2pnode.system.json_text import finite
 from p2pnode.training.learner import Learner
@@ -101,17 +100,14 @@ class Keeper:
             self._log.warning("model not kept", step=step, reason=reason)
 
 
-def ends_ruined(files: Home, index: KeptModels, steps: int) -> bool:
-    """Returns whether the node has found its last model bad, and has kept one that is much better."""
-    result = about(files.result)
-    is_bad = result.get("failure") or any(one["kind"] in PAST_ITS_BEST for one in result.get("verdicts", ()))
-    if not is_bad or index.latest != steps or index.best is None:
+def has_better_model(index: KeptModels, steps: int) -> bool:
+    """Returns whether the home has kept a model that is much better than the last one of so many `steps`."""
+    if index.latest != steps or index.best is None:
         return False
-    last, best = (_as_score(index.scores[step]) for step in (steps, index.best))
-    return last.loss == math.inf or is_much_worse(last, best, None)
+    return is_much_worse(as_score(index.scores[steps]), as_score(index.scores[index.best]), None)
 
 
-def _as_score(kept: KeptScore) -> Score:
+def as_score(kept: KeptScore) -> Score:
     metrics = {} if kept.accuracy is None else {"accuracy": kept.accuracy}
     return Score(math.inf if kept.loss is None else kept.loss, kept.samples, metrics)
 

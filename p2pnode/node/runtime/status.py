@@ -99,6 +99,7 @@ class Result:
     missed: Spans | None = field(default=None, kw_only=True)
     failure: str | None = field(default=None, kw_only=True)
     certified: bool | None = field(default=None, kw_only=True)
+    kept_step: int | None = field(default=None, kw_only=True)
     computing_share: float | None = field(default=None, kw_only=True)
     used_by_peers: UsedByPeersJson = field(default_factory=_NO_REPORTS.copy, kw_only=True)
     metrics: dict[str, float | None] = field(default_factory=dict, kw_only=True)
@@ -118,6 +119,11 @@ class Result:
     def findings(self) -> list[Finding]:
         """The run's warnings, verdicts and failure, each with its code and remedy."""
         return self._findings(self._without_findings())
+
+    @property
+    def has_saved_model(self) -> bool:
+        """Whether the node has saved the model of this result itself, as a certified or as a kept one."""
+        return bool(self.certified) or self.kept_step is not None
 
     def as_json(self) -> ResultJson:
         """Returns the content of `result.json`."""
@@ -153,6 +159,7 @@ class Result:
             "missed": _ranges(self.missed),
             "failure": self.failure,
             "certified": self.certified,
+            "kept_step": self.kept_step,
             "computing_share": self.computing_share,
             "used_by_peers": self.used_by_peers,
             "metrics": self.metrics,
@@ -443,7 +450,8 @@ class NodeStatus:
             seen=tally.seen,
             missed=self._worker.work.missed,
             failure=self._failure(),
-            certified=None if final is None else final.certified,
+            certified=None if final is None else final.certified and self._worker.kept_step is None,
+            kept_step=self._worker.kept_step,
             scores=self.scores(),
             verdicts=tuple(self._worker.verdicts),
         )

@@ -114,6 +114,9 @@ class Worker(ABC):
     verdicts: Sequence[ModelVerdict] = ()
     """What `finish` found wrong with the final model by these scores, or by the site's own."""
 
+    kept_step: int | None = None
+    """The step of the kept model with which the site ends, if it has found the last one ruined by itself."""
+
     _watch: DivergenceWatch
     """Follows the size of the model. The subclass calls `_watch_from` once the initial model is noted."""
 
@@ -296,11 +299,14 @@ class Worker(ABC):
             self.work.first_remedy = first = f"first find out why the updates of {names} stand out. If they are sound: "
             self.verdicts = [verdict.after(first) for verdict in self.verdicts]
 
+    @property
+    def _ends_with_last(self) -> bool:
+        return self.kept_step is None and (self.scores is None or self.scores.exported_round == self._steps)
+
     def _keep_final(self) -> None:
         """Lets the final model compete with the kept ones. After a choice of an earlier one, it is there."""
         scores, final = self.scores, self._own_scores_at_end[1]
-        is_last = self.model_step == self._steps and (scores is None or scores.exported_round == self._steps)
-        if is_last and final is not None and self._keeper.index.scores:
+        if self.model_step == self._steps and self._ends_with_last and final is not None and self._keeper.index.scores:
             self._keep(self._steps, final, None if scores is None else scores.best_round)
 
     def _point_to_kept_model(self) -> None:
@@ -320,7 +326,7 @@ class Worker(ABC):
     def _judge_growth(self) -> None:
         """Fails the run or adds a verdict if the weights have exploded, and then keeps the last sound model."""
         found, work = None, self.work
-        if self.scores is None or self.scores.exported_round == self._steps:  # An earlier best model is not ruined.
+        if self._ends_with_last:  # An earlier best model is not ruined.
             found = self._watch.judge(self.exchanged_model, *self._own_scores_at_end)
         work.reject(found.text if found and found.fails else None)
         work.salvaged = self._watch.conclude(self.exchanged_model, in_doubt=bool(found or work.failure))

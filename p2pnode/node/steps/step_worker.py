@@ -20,14 +20,18 @@ from p2pnode.defence.stages.accounts import Lowered
 from p2pnode.defence.stages.judge_state import without_judge
 from p2pnode.errors import Interrupted
 from p2pnode.node.events import Compute, PrefetchGradient
+from p2pnode.node.final_weights.keeping import as_score
 from p2pnode.node.rounds.certified.closing import SAVED_PARTS, ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.rounds.scores.scoreboard import Terms
+from p2pnode.node.rounds.scores.verdicts import went_back
 from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.node.runtime.worker import OnStep, Step, Worker, WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
 from p2pnode.node.steps.own_scores import OwnScores, own_verdicts, score_of, scores_of_script
+from p2pnode.node.steps.way_back import WayBack
 from p2pnode.protocols.effects import Aggregate, Gathered
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.steps.effects import (
@@ -122,6 +126,7 @@ class ComputeWorker(Worker):
         if every and can_score and not self._lacks_test_data:
             self._own_scores = OwnScores(self._measure, checkpoint)
         self._script_every = interval_of_script(self._steps, recipe.local_steps, every) if trainer.scripted else 0
+        self._way_back = WayBack(member.home, genesis.first_network, trainer)
         self._untrained_steps = 0
         self._check_due = f > 0 and genesis.training.has_coded_model and trainer.private is None
         if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
@@ -311,7 +316,28 @@ class ComputeWorker(Worker):
             if not self._stopped():
                 self._keep(steps, score)
 
+    def _keep(self, steps: int, score: Score | None, networks_best: int | None = None) -> None:
+        super()._keep(steps, score)
+        if self._keeper.index.best == steps < self._steps:
+            with self._phases.during("journal"):
+                self._way_back.save(steps, self.exchanged_model)
+
     def _evaluate_final(self) -> Evaluation | None:
+        """Scores the last model. If that is ruined, the site goes back to its best one, and scores that."""
+        seen, (record, last) = self._score_final(), self._own_scores_at_end
+        if last is None or self.model_step < self._steps or self._stopped():
+            return seen
+        if (state := self._way_back.choice(self._keeper.index, last, record.initial)) is None:
+            return seen
+        self._keep(self._steps, last)
+        self.stepper.adopt(torch.from_numpy(self._way_back.take(state)))
+        self.kept_step = state.step
+        self.work.judge_round(self._steps, updates=1, counted=1)  # A later divergence has not ruined this model.
+        seen, best = self._score_final(), as_score(self._keeper.index.scores[state.step])
+        self.verdicts = [went_back(last, best, state.step, self._steps), *self.verdicts]
+        return seen
+
+    def _score_final(self) -> Evaluation | None:
         seen = super()._evaluate_final()
         if self._examiner is not None and self._examiner.measures:
             with suppress(Interrupted), self._phases.during("evaluation"):  # The next start repeats it.

@@ -13,7 +13,7 @@ from p2pnode.arrays.series import lowest, thinned
 from p2pnode.config.site.home import RUN_FILES, Home, RunHome
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format
-from p2pnode.storage.homes.run_files import NAMES, network_of
+from p2pnode.storage.homes.run_files import NAMES, about, network_of
 from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
@@ -126,6 +126,12 @@ def index_file(files: Home) -> Path:
 
 def model_file(files: Home, step: int) -> Path:
     return files.kept / f"{step}.safetensors"
+
+
+def ended_with(files: Home) -> int | None:
+    """Returns the step of the kept model with which this run has ended at the site, or None if it has its own."""
+    step = about(files.result).get("kept_step")
+    return step if isinstance(step, int) else None
 
 
 def with_kept_model(files: Home, step: int) -> RunHome:

@@ -91,7 +91,7 @@ class BestRound:
 
     def load(self, learner: Learner, *, with_own: bool) -> None:
         """Make it the learner's model."""
-        _put(learner, self.vector, self._own_part if with_own else {})
+        put_model(learner, self.vector, self._own_part if with_own else {})
 
     @property
     def _own_part(self) -> OwnPart:
@@ -108,14 +108,15 @@ def own_part(learner: Learner) -> OwnPart:
 def loaded_model(learner: Learner, earlier: Vector, own: OwnPart, present: Vector) -> Iterator[None]:
     """Gives the learner an earlier θ with its `own_part`, and afterwards the present θ and its own part as before."""
     present_own = own_part(learner) if own else {}
-    _put(learner, earlier, own)
+    put_model(learner, earlier, own)
     try:
         yield
     finally:
-        _put(learner, present, present_own)
+        put_model(learner, present, present_own)
 
 
-def _put(learner: Learner, vector: Vector, own: OwnPart) -> None:
+def put_model(learner: Learner, vector: Vector, own: OwnPart) -> None:
+    """Gives the learner this θ, and its `own_part` unless that is empty."""
     model = torch.from_numpy(vector)
     learner.adopt(model)
     if own:

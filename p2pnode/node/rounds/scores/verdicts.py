@@ -26,7 +26,7 @@ _SAME_ACCURACY, OTHER_ACCURACY = 0.02, 0.1
 _QUOTED_MAX = 8
 """Peers whose figures a verdict has."""
 
-PAST_ITS_BEST = "no better", "higher loss", "worse than earlier", "weights exploded"
+_PAST_ITS_BEST = "no better", "higher loss", "worse than earlier", "weights exploded"
 """After a verdict of these kinds, an earlier model may be the better one."""
 
 _TRY_ALONE = "check that the model learns at this site alone. If it does, compare the sites' learning rates and data"
@@ -63,7 +63,7 @@ class ModelVerdict:
 
     def with_way_back(self, words: str) -> ModelVerdict:
         """Returns a verdict on a model that was better earlier with these words after its remedy."""
-        return ModelVerdict(self.kind, f"{self.text}. {words}") if self.kind in PAST_ITS_BEST else self
+        return ModelVerdict(self.kind, f"{self.text}. {words}") if self.kind in _PAST_ITS_BEST else self
 
 
 INITIAL = ModelVerdict(
@@ -250,6 +250,16 @@ def rolled_back(record: Record, step: int, steps: int) -> ModelVerdict:
         f"most sites found the last model much worse than that of round {step}, so the network has certified that one."
         f"{here} Remedy: look for a member that stands out, and check the learning rate. `p2pnode export --kept "
         f"{steps}` writes the last model",
+    )
+
+
+def went_back(last: Score, best: Score, step: int, steps: int) -> ModelVerdict:
+    """Says that a site of an asynchronous recipe ends with its model of `step`, and not that after all its `steps`."""
+    return ModelVerdict(
+        "rolled back",
+        f"at this site the last model has {_figures(last)}, so the site ends with its model of step {step}, which has "
+        f"{_figures(best)}. Remedy: look for a member that stands out, and check the learning rate. `p2pnode export "
+        f"--kept {steps}` writes the last model",
     )
 
 

@@ -8,7 +8,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 from safetensors.torch import load_file
+from torch.nn.functional import mse_loss
 
+import p2pnode
 from p2pnode.config.scoring import default_interval, interval_of_script
 from p2pnode.monitoring.log import read_log
 from p2pnode.storage.homes.kept_models import KEPT_MAX, KeptModels, KeptScore, index_file
@@ -35,12 +37,12 @@ def exported_loss(call, home, *options):
     return loss_of(model), " ".join((out + err).split())
 
 
-def going_bad(folder, recipe, *, stops=False, scored=True, rounds=40, **scoring):
+def going_bad(folder, recipe, *, stops=False, scored=True, rounds=40, certify=False, loop=None, **scoring):
     """Trains one site whose labels are all zero from round 30 on, and returns its home and its network."""
-    scoring = {"score_every": 4, **scoring} if recipe == "consensus" else None
-    [home] = homes_for(model := a_model(), folder, rounds=rounds, name=recipe, scoring=scoring)
+    scoring = {"score_every": 4, **scoring} if recipe == "consensus" else {"certify": True} if certify else None
+    loop = loop or Loop(a_model())
+    [home] = homes_for(loop.model, folder, rounds=rounds, name=recipe, scoring=scoring)
     home.config.write_text(home.config.read_text().replace("evaluate_every", "# ") + "\nevaluate_every = 2\n")
-    loop = Loop(model)
     with suppress(KeyboardInterrupt), loop.attach(home, evaluate=evaluate if scored else None) as network:
         while not network.finished:
             if stops and network.round == rounds - 2:
@@ -64,7 +66,7 @@ def test_interval_of_the_scores_does_not_grow_with_the_run(steps):
 def test_verdict_names_the_command_that_exports_the_best_model(tmp_path, call, recipe):
     home, network = going_bad(tmp_path, recipe, rounds=36)
     [verdict], index = network.result.verdicts, KeptModels.load(home)
-    assert f"p2pnode export {home.path} FILE --kept best" in verdict.text
+    assert (f"p2pnode export {home.path} FILE --kept best" if recipe == "consensus" else "--kept 36") in verdict.text
     assert 20 <= index.best <= 30
     assert {file.stem for file in home.kept.glob("*.safetensors")} == set(map(str, index.scores))
     assert 3 <= len(index.scores) <= KEPT_MAX
@@ -74,11 +76,40 @@ def test_verdict_names_the_command_that_exports_the_best_model(tmp_path, call, r
     if recipe == "consensus":
         assert (default > 2 * best, "--kept best" in told) == (True, True)
     else:
-        assert (default, "add --kept 36" in told) == (best, True)
+        assert (default, "--kept 36` writes the last" in told) == (best, True)
     [run] = json.loads(call("runs", home.path, "--json")[1])["runs"]
     assert [one["step"] for one in run["kept"] if one["best"]] == [index.best]
     KeptModels(scores={step: KeptScore(loss=abs(step - 3), accuracy=1) for step in (2, 3, 5)}).save(home)
     assert_quoted("docs/operate/recover.md", "run 1 has", call("runs", home.path)[1])
+
+
+@long
+@pytest.mark.parametrize("certify", [False, True])
+def test_script_of_trimmed_ends_with_its_best_model_in_place_of_a_ruined_one(tmp_path, call, certify):
+    home, network = going_bad(tmp_path, "trimmed", rounds=36, certify=certify, loop=(loop := Loop(a_model())))
+    index, result = KeptModels.load(home), network.result
+    assert (result.kept_step, [one.kind for one in result.verdicts]) == (index.best, ["rolled back"])
+    assert (bool(result.certified), result.failure) == (False, None)
+    losses = [result.loss, loss_of(loop.model), exported_loss(call, home)[0]]
+    assert losses == pytest.approx([index.scores[index.best].loss] * 3)
+    assert exported_loss(call, home, "--kept", "36")[0] > 2 * result.loss
+
+
+@long
+def test_fit_returns_its_best_model_with_the_personal_layer_of_that_step_after_a_divergence(tmp_path, call):
+    [home] = homes_for(model := a_model(), tmp_path, rounds=30, name="trimmed", personal="2")
+    home.config.write_text(home.config.read_text().replace("evaluate_every", "# ") + "\nevaluate_every = 4\n")
+    rows = X, X.sum(1, keepdim=True)
+
+    def optimizer(module):
+        sgd = torch.optim.SGD(module.parameters(), lr=0.05)
+        return sgd, torch.optim.lr_scheduler.LambdaLR(sgd, lambda step: 1 if step < 100 else 100)
+
+    fitted = p2pnode.fit(
+        model, rows, mse_loss, home.path, test=rows, metric=lambda *_: 0.0, optimizer=optimizer, personal="2"
+    )
+    best = KeptModels.load(home).scores[fitted.result.kept_step].loss
+    assert [fitted.loss, loss_of(model), exported_loss(call, home)[0]] == pytest.approx([best] * 3, rel=1e-4)
 
 
 @long
