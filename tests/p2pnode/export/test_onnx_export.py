@@ -81,6 +81,17 @@ def test_task_model_takes_any_batch_and_carries_no_paths(home, code, call, tmp_p
     assert b"code_for_onnx.py" not in out.read_bytes()
 
 
+@pytest.mark.nightly
+def test_graph_that_would_hold_the_sites_rows_is_refused(call, tmp_path):
+    file = written(tmp_path, "code_with_neighbours")
+    text = file.read_text().replace("    def forward", "        self.rows = data().tensors[0]\n\n    def forward")
+    file.write_text(text.replace("self.layers(x)", "self.layers(x) + (x @ self.rows.T).amax(1, True)"))
+    _, homes = found_own(tmp_path / "net", 1, f"{file}:task", steps=3, shutdown_grace_s=0.1)
+    asyncio.run(run_homes(homes))
+    exit_code, _, err = call("export", homes[0].path, out := tmp_path / "model.onnx", "--format=onnx")
+    assert (exit_code, "holds records" in err, out.exists()) == (2, True, False)
+
+
 def test_model_of_a_script_is_refused_with_the_way(home, call, tmp_path):
     copy = Home(shutil.copytree(home.path, tmp_path / "home"))
     lines = copy.config.read_text().splitlines()
