@@ -12,8 +12,9 @@ from benchmarks.estimates.libraries import Reference, references
 from benchmarks.estimates.tables import Table
 from p2pnode.config.newton import ROUNDS
 from p2pnode.sitedata.statistics import Numbers, Scaler
-from p2pnode.sitedata.tables.regression.site_study import sendable_rows
-from p2pnode.sitedata.tables.rows import SCALED_MAX, quantities, target_of
+from p2pnode.sitedata.tables.regression.sendable import sendable_rows
+from p2pnode.sitedata.tables.regression.small_cells import Mask
+from p2pnode.sitedata.tables.rows import SCALED_MAX, target_of
 
 LIMITS = {"coefficient": 0.01, "estimate": 0.01, "error": 0.001, "interval": 0.012, "p": 0.01}
 """The largest distance from the library: as a share for `error`, plain for `p`, and else in its standard errors."""
@@ -27,7 +28,7 @@ class Comparison:
         gaps: the largest distance from the library, by the keys of `LIMITS`.
         compared: the number of coefficients and estimates that both sides have.
         named: the number of those that neither has.
-        withheld: the number of rows that small cells keep out of the estimates.
+        withheld: the number of rows that small or empty cells keep out of the estimates.
         wrong: a line for each number beyond a limit, and for each fit that has not converged.
         needless: a line for each term that the run names, although it has an estimate.
         unchecked: a line for each term for which the library has failed.
@@ -60,11 +61,9 @@ class Comparison:
             elif self._both_have(where, expected, is_named=one.undetermined) and expected is not None:
                 self._measure(where, coefficient=abs(one.value - expected.estimate) / expected.error)
 
-    def of_estimates(self, table: Table, results: Results, least: int) -> None:
-        """Compares each fit with the library's fit of the rows that count."""
-        kept = np.zeros(len(table.rows), bool)
-        for member, site in enumerate(table.of_sites()):
-            kept[table.sites == member] = sendable_rows(table.schema, site.rows, site.patients, least)[0]
+    def of_estimates(self, table: Table, results: Results, least: int, trains: Mask | None = None) -> None:
+        """Compares each fit with the library's fit of the rows that count. `trains` marks any training rows."""
+        kept = sent_rows(table, least, trains)[0]
         self.withheld = max(self.withheld, int((~kept).sum()))
         found = {(one["of"], one["term"].partition(",")[0]): one for one in results.terms}
         for index, fit in enumerate(results.fits):
@@ -72,7 +71,7 @@ class Comparison:
             if not fit["converged"] or fit["rows"] != len(own.rows):
                 self.wrong.append(f"{name}: the fit has {fit['rows']} of {len(own.rows)} rows")
                 continue
-            terms = _terms(own, _means_of(own), math.inf)
+            terms = _terms(own, results.model.scaler, math.inf)
             expectations = references(own, terms, fit["errors"], by_site=True)
             for key, expected in zip(_keys(table, terms), expectations, strict=True):
                 where, pooled = f"{name}, {key[1]} of {key[0]}", found.get(key)
@@ -109,15 +108,19 @@ class Comparison:
                 self.wrong.append(f"{where}: {name} is {gap:.3g} off")
 
 
+def sent_rows(table: Table, least: int, trains: Mask | None = None) -> Mask:
+    """Returns two marks for each row: whether its site has it in the study, and whether in the model."""
+    kept = np.zeros((2, len(table.rows)), bool)
+    for member, site in enumerate(table.of_sites()):
+        own = table.sites == member
+        found = sendable_rows(table.schema, site.rows, site.patients, least, None if trains is None else trains[own])
+        kept[:, own] = found.study, found.model
+    return kept
+
+
 def _keys(table: Table, terms: dict[str, Numbers]) -> Iterator[tuple[str, str]]:
     target = target_of(table.schema)
     return product(target.classes[1:] or (target.name,), terms)
-
-
-def _means_of(table: Table) -> Scaler:
-    """Returns a scaler whose centres are the means of these rows."""
-    known = [cells[~np.isnan(cells)] for cells in quantities(table.rows, table.schema)]
-    return Scaler(tuple(float(one.mean()) if len(one) else 0.0 for one in known), (1.0,) * len(known))
 
 
 def _terms(table: Table, scaler: Scaler, clip: float) -> dict[str, Numbers]:

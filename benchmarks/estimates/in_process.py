@@ -13,6 +13,7 @@ from p2pnode.sitedata.statistics import Scaler, combine, report
 from p2pnode.sitedata.tables.model import TableModel, layer_sizes
 from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
 from p2pnode.sitedata.tables.regression.model_fit import fit_in_one_place
+from p2pnode.sitedata.tables.regression.sendable import sendable_rows
 from p2pnode.sitedata.tables.regression.site_model import Blur, SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.small_cells import Patients
@@ -37,6 +38,11 @@ def scaler_of(table: Table, f: int = 0) -> Scaler:
     return Scaler.of_result(combine([report(quantities(one.rows, table.schema)) for one in table.of_sites()], f))
 
 
+def site_study(site: Table, least: int = CELL_PATIENTS_MIN) -> SiteStudy:
+    """Returns the part in the study of a site with these rows, which sends no sums for a model."""
+    return SiteStudy(site.schema, site.rows, site.patients, sendable_rows(site.schema, site.rows, site.patients, least))
+
+
 def statements_of(study: Study, sites: Sequence[SiteStudy]) -> dict[int, np.ndarray]:
     """Returns the bytes with which each site answers the study's next round."""
     parts = {member: np.zeros(study.statements.dtype.itemsize, np.uint8) for member in range(len(sites))}
@@ -48,7 +54,7 @@ def statements_of(study: Study, sites: Sequence[SiteStudy]) -> dict[int, np.ndar
 def study_of(table: Table, least: int = CELL_PATIENTS_MIN, *, lies: bool = False) -> StudyRecord:
     """Runs the study for at most the rounds of a new network. If it `lies`, the last site runs `false-findings`."""
     members = len(table.members)
-    sites = [SiteStudy(table.schema, one.rows, one.patients, least) for one in table.of_sites()[: members - lies]]
+    sites = [site_study(one, least) for one in table.of_sites()[: members - lies]]
     study = Study(table.schema, members)
     liar = FalseFindings(study, members - 1, float(PARAMETERS[FALSE_FINDINGS].default)) if lies else None
     for _ in range(ROUNDS):

@@ -10,7 +10,7 @@ import numpy as np
 
 from benchmarks.accuracy.hospitals import SITES, tutorial_schema
 from benchmarks.app import BenchFailed, run_p2pnode
-from benchmarks.estimates.comparison import Comparison
+from benchmarks.estimates.comparison import Comparison, sent_rows
 from benchmarks.estimates.in_process import Results
 from benchmarks.estimates.tables import Table, draw, outcome_of, table_of
 from p2pnode.config.data_schema import DataSchema
@@ -100,7 +100,8 @@ def run(network: Network, folder: Path) -> tuple[Comparison, Results, SummaryJso
     if _MASKS not in options:
         estimates = read_estimates(Home(home))
         results = replace(results, terms=estimates["terms"], fits=estimates["fits"])
-        comparison.of_estimates(table, results, CELL_PATIENTS_MIN)
+        comparison.of_estimates(table, results, CELL_PATIENTS_MIN, is_trained)
+        is_trained = sent_rows(table, CELL_PATIENTS_MIN, is_trained)[1]
     if _ROBUST not in options:
         comparison.of_model(table.only(is_trained), results)
     if _SET in options:

@@ -150,6 +150,11 @@ class Column(_Sparse):
         return (*self.categories, OTHER) if self.other else self.categories
 
     @property
+    def can_be_missing(self) -> bool:
+        """Whether an empty cell lacks a value. In a column with a single category, it means "not that one"."""
+        return len(self.classes) != 1
+
+    @property
     def width(self) -> int:
         """Its inputs of the model."""
         return (len(self.classes) or 1) + self.indicator

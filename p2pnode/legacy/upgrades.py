@@ -104,12 +104,17 @@ def _last_change(genesis: Values) -> int:
 def _to_revision_10(genesis: Values) -> Values | None:
     """The default rule of `consensus` has new judges, and masks have another vote on the bound.
 
-    With f = 0, that rule has no judges either way, but its `accounts` in the common state have changed.
+    With f = 0, that rule has no judges either way, but its `accounts` in the common state have changed. The sums
+    of Newton's method have other rows unless they are masked, so that method begins anew.
     """
-    recipe = genesis["recipe"]
-    if recipe["name"] != "consensus" or genesis["training"].get("newton") or (recipe.get("revision") or 1) >= 10:
+    recipe, training = genesis["recipe"], genesis["training"]
+    if recipe["name"] != "consensus" or (recipe.get("revision") or 1) >= 10:
         return None
-    if recipe.get("secure_aggregation"):
+    if training.get("newton"):
+        has_changed = not recipe.get("secure_aggregation")
+        if genesis.get("left_out") is None:
+            genesis = genesis | {"training": training | {"steps": training["steps"] + 40}}
+    elif recipe.get("secure_aggregation"):
         has_changed = genesis["f"] > 0 and not recipe.get("shared_noise")
     else:
         has_changed = recipe["rule"].endswith("judged-huber-mean")

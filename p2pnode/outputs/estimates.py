@@ -76,6 +76,10 @@ class SiteRowsJson(GroupJson):
 
     withheld: int
     """The number of further rows that were kept out of all fits, because their sums would reveal single patients."""
+    incomplete: int
+    """The number of further rows that no fit has, because one of their cells is empty."""
+    in_doubt: int
+    """The number of further rows that no fit has, because their owner has not answered a doubt about the table."""
     patients: int
     """The number of patients. Without a `group` in the schema, each row is one."""
     events: int | None
@@ -95,7 +99,7 @@ class EstimatesJson(TypedDict):
     regression: Literal["linear", "logistic", "multinomial", "poisson", "cox"]
     """The kind of the regression. Each site has its own intercept, or its own baseline hazard."""
     terms: list[TermJson]
-    """The terms, in the order of the schema's columns. A term for empty cells is left out if no row has one."""
+    """The terms, in the order of the schema's columns."""
     fits: list[FitJson]
     """The pooled fit, and then the fit without each site."""
     sites: list[SiteRowsJson]

@@ -21,13 +21,16 @@ from p2pnode.sitedata.cohort import Cohort
 from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
-FIT = Format("fit", 2)
+FIT = Format("fit", 3)
 """Of `fit.json`, and of the entry `fit` in the metadata of a model's file."""
 
 Gap = Literal["no contrast", "collinear", "separation"]
 Errors = Literal["model", "sandwich", "cluster"]
 
 GAPS: tuple[Gap | None, ...] = None, "no contrast", "collinear", "separation"
+
+OMITTED = "withheld", "incomplete", "in_doubt"
+"""The fields of `StudySite` that count the rows which the estimates lack."""
 
 _DOMAIN = b"p2pnode/estimates/v1\0"
 
@@ -41,11 +44,15 @@ class StudySite(Settings):
 
     Args:
         withheld: the number of its other rows, whose sums would have revealed single patients.
+        incomplete: the number of its rows with an empty cell.
+        in_doubt: the number of rows that would count if their owner had answered a doubt.
     """
 
     cohort: Cohort
     withheld: _Count
     patients: _Count
+    incomplete: _Count = Field(0, exclude_if=lambda count: not count)
+    in_doubt: _Count = Field(0, exclude_if=lambda count: not count)
 
 
 class StudyFit(Settings):
@@ -54,7 +61,7 @@ class StudyFit(Settings):
     Args:
         without: the member that it lacks on purpose, or None for the pooled fit.
         sites, rows: those that it has.
-        withheld: the rows that its sites have withheld. Only the running study knows them; no file or digest has them.
+        omitted: the rows that its sites have left out. Only the running study knows them; no file or digest has them.
         freedom: the rows less the coefficients that they determine, with the sites' intercepts.
         estimates, variances: in the columns' own units, by class and then by term. They are 0 at a gap.
         gaps: for each coefficient, why it has no estimate, or None if it has one.
@@ -65,7 +72,7 @@ class StudyFit(Settings):
     rounds: _Count
     sites: list[Name] = Field([])
     rows: _Count = 0
-    withheld: _Count = Field(0, exclude=True)
+    omitted: _Count = Field(0, exclude=True)
     freedom: _Count = 0
     errors: Errors = "model"
     estimates: list[float] = Field([])

@@ -6,11 +6,10 @@ from functools import cache
 
 import numpy as np
 
-from benchmarks.estimates.in_process import statements_of
+from benchmarks.estimates.in_process import site_study, statements_of
 from benchmarks.estimates.tables import KINDS, outcome_of, table_of
 from p2pnode.sitedata.fit_record import StudyRecord
 from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
-from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.study import Study
 
 NAMES, LIAR = ("a", "b"), 1
@@ -26,7 +25,7 @@ def sites_of(kind):
     columns = {"dose": random.normal(5, 1, 60), "arm": rows // 2 % 2}
     outcome = outcome_of(kind, columns["dose"] - 5, random)
     table = table_of(kind, kind, rows // 30, columns, outcome, rows // 2 * 1.0 if kind == "poisson" else None)
-    return table.schema, [SiteStudy(table.schema, one.rows, one.patients, 1) for one in table.of_sites()]
+    return table.schema, [site_study(one, 1) for one in table.of_sites()]
 
 
 def study_with(kind, lie, rounds):

@@ -79,6 +79,10 @@ def _rows(group: GroupJson | None, estimates: EstimatesJson | None, names: Names
         where = f"{counted(len(sites), 'site')}: {_all(map(names.site, sites))}"
         yield f"The analysis included {amount(total['rows'])} rows{patients} from {where}."
         yield "Each site described its own rows, and no other site could check that."
+        if total["incomplete"]:
+            yield f"It omitted {counted(total['incomplete'], 'row')} with a missing value (complete-case analysis)."
+        if total["in_doubt"]:
+            yield f"It omitted {counted(total['in_doubt'], 'row')} of tables that looked unfit for this regression."
         if total["withheld"]:
             yield (
                 f"The sites withheld {counted(total['withheld'], 'further row')}, to protect single patients. By "
@@ -154,23 +158,18 @@ def _empty_cells(schema: DataSchema, group: GroupJson | None, estimates: Estimat
     columns = list(schema.columns)
     if group is not None:
         empty = {name: column["empty"] for name, column in group["columns"].items()}
-        if not (columns := [column for column in columns if empty.get(column.name)]):
+        if some := [column for column in columns if empty.get(column.name)]:
+            yield f"Values were missing for {_all(f'{one.name} in {_share(empty[one.name], group)}' for one in some)}."
+        else:
             yield "No value of these variables was missing in these rows."
-            return
-        yield f"Values were missing for {_all(f'{one.name} in {_share(empty[one.name], group)}' for one in columns)}."
+        if estimates is None or not any(site["incomplete"] for site in estimates["sites"]):
+            columns = some
     if numbers := [column for column in columns if not column.classes]:
-        where = "" if estimates is None else " in the prediction model"
-        yield f"A missing number was filled{where} with its variable’s centre, which all sites had in common."
+        yield "The prediction model filled a missing number with its variable’s centre, which all sites had in common."
         if flagged := [column.name for column in numbers if column.indicator]:
-            yield f"For {_all(flagged)}, it was also flagged by a term of its own (missing-indicator method)."
-        if estimates is not None and flagged:
-            yield f"In the estimates, it was filled with the mean of the fit’s rows for {_all(flagged)}."
-        if estimates is not None and (plain := [column.name for column in numbers if not column.indicator]):
-            yield f"In the estimates, it was filled with the mean of its site for {_all(plain)}."
+            yield f"For {_all(flagged)}, it also flagged it by a term of its own (missing-indicator method)."
     if len(numbers) < len(columns):
-        yield "A missing category was a level of its own."
-    if estimates is not None:
-        yield "This handling of missing values can bias the estimates."
+        yield "A missing category was a level of its own in the prediction model."
 
 
 def _estimates(schema: DataSchema, estimates: EstimatesJson, names: Names) -> Iterator[str]:

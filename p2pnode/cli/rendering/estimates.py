@@ -131,6 +131,8 @@ def site_rows(estimates: EstimatesJson, names: Names) -> tuple[list[str], list[l
         "events": [site["events"] for site in sites if estimates["regression"] != "multinomial"],
         f"total {time}": [site["time_at_risk"] for site in sites],
         f"mean {time}": [mean_time(site) for site in sites],
+        "incomplete": [site["incomplete"] for site in sites if sites[-1]["incomplete"]],
+        "in doubt": [site["in_doubt"] for site in sites if sites[-1]["in_doubt"]],
         "rows withheld": [site["withheld"] for site in sites if any(one["withheld"] for one in sites)],
     }
     shown = {name: cells for name, cells in columns.items() if any(cell is not None for cell in cells)}

@@ -75,7 +75,7 @@ class NodeConfig(Settings):
         share_scores: whether the members get this site's scores of the common model, if the genesis shares any,
             and a script's learning rate.
         cell_patients_min: the fewest patients in a category, or in a pair of categories, whose sums this site sends for
-            Newton's method. The estimates lack the rows of smaller cells.
+            Newton's method. The estimates lack the rows of smaller cells, and the model those of smaller categories.
         refuse_matrices: whether this home refuses every network in which it would send information matrices without
             masks, as Newton's method and the study's estimates need them.
         require_secure_aggregation: whether this home refuses every network without secure aggregation.

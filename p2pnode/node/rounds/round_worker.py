@@ -78,7 +78,7 @@ def _newton(member: AdmittedMember, learner: Learner) -> NewtonRun | None:
         return None
     from p2pnode.node.rounds.newton.run import NewtonRun
 
-    return NewtonRun(member.genesis, member.config, learner)
+    return NewtonRun(member.genesis, learner)
 
 
 def _for_todays_rule(member: AdmittedMember, checkpoint: Checkpoint) -> Checkpoint:

@@ -184,7 +184,7 @@ def _are_beyond_chance(copies: NDArray[np.bool_], rows: Numbers, schema: DataSch
     """Returns whether far more test rows equal one of these training rows than the training rows equal each other."""
     if not copies.any():
         return False
-    counts = np.unique(_hashes(rows, schema), return_counts=True)[1]
+    counts = np.unique(value_hashes(rows, schema), return_counts=True)[1]
     return bool(copies.mean() > _BEYOND_CHANCE * counts[counts > 1].sum() / len(rows))
 
 
@@ -229,10 +229,11 @@ def _patients(values: Values, group: str) -> Numbers:
 def _lots(rows: Numbers, schema: DataSchema) -> Numbers:
     """A number in [0, 1] for each row, drawn from its values alone. So a test row stays one when the file is sorted,
     saved in another format, or grows. Equal rows draw one lot each."""
-    return told_apart(_hashes(rows, schema)).astype(np.float64) / 2.0**64
+    return told_apart(value_hashes(rows, schema)).astype(np.float64) / 2.0**64
 
 
-def _hashes(rows: Numbers, schema: DataSchema) -> NDArray[np.uint64]:
+def value_hashes(rows: Numbers, schema: DataSchema) -> NDArray[np.uint64]:
+    """Returns a hash for each loaded row. Rows with equal values have the same one."""
     hashes = np.zeros(len(rows), np.uint64)
     names = [name_key(column.name) for column in schema.row_columns]
     for index in np.argsort(names):

@@ -30,10 +30,10 @@ from p2pnode.sitedata.tables.model import OutputTransform, TableModel, layer_siz
 from p2pnode.sitedata.tables.outcome_scores import scores_of
 from p2pnode.sitedata.tables.outcomes import STRATA
 from p2pnode.sitedata.tables.regression.model_fit import fit_in_one_place
-from p2pnode.sitedata.tables.regression.site_model import Blur, SiteModel
+from p2pnode.sitedata.tables.regression.site_model import SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
-from p2pnode.sitedata.tables.regression.small_cells import Patients
-from p2pnode.sitedata.tables.rows import SiteTable, features, inputs_of, labels, load_table, quantities, target_of
+from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of
+from p2pnode.sitedata.tables.sent_rows import SentRows
 from p2pnode.sitedata.wording import listed, outcome_names
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.parameters import weights
@@ -113,7 +113,7 @@ class TableTask(SiteTask):
         outcome, patients: of the test rows: the columns after the features, and as in `SiteTable`.
         train_outcome, train_patients: the same as `outcome` and `patients`, of the training rows.
         tests_repeat: as in `SiteTable`.
-        loaded: the rows in their own units, if the network fits by Newton's method.
+        sent: which rows count in the sums of Newton's method, if the site sends these without masks.
     """
 
     schema: DataSchema
@@ -122,7 +122,7 @@ class TableTask(SiteTask):
     train_outcome: Numbers
     train_patients: Numbers | None = None
     tests_repeat: bool = False
-    loaded: SiteTable | None = None
+    sent: SentRows | None = None
 
     @property
     def scaler(self) -> Scaler:
@@ -141,35 +141,21 @@ class TableTask(SiteTask):
         """Whether the network begins with a trained model. Its baselines then do, and try no other kind of model."""
         return self.site.genesis.training.scaling is not None
 
-    def site_model(self, module: nn.Module, least: int | None = None) -> SiteModel:
-        """Returns the likelihood of the training rows. With `least`, its matrix blurs the cells with fewer patients."""
-        assert self.loaded is not None
+    def site_model(self, module: nn.Module, *, is_sent: bool = False) -> SiteModel:
+        """Returns the likelihood of the training rows. If its sums are sent, it hides the small cells."""
         batch = self.train.take(self.rows)
         inputs, outputs = batch if self.tamper is None else self.tamper(module, *batch)
         assert isinstance(inputs, Tensor)
         assert isinstance(outputs, Tensor)
-        seen, blur = inputs.detach().cpu().numpy(), None
-        if least is not None:
-            patients = Patients.of(self.train_patients, len(seen), least)
-            blur = Blur.of(self.schema, self.loaded.train, patients, seen)
-        return SiteModel(self.schema, self.scaler, seen, outputs.cpu().numpy(), blur)
+        seen, truth = inputs.detach().cpu().numpy(), outputs.cpu().numpy()
+        if not is_sent or self.sent is None:
+            return SiteModel(self.schema, self.scaler, seen, truth)
+        return self.sent.site_model(self.scaler, seen, truth)
 
-    def site_study(self, least: int) -> SiteStudy:
-        """Returns the site's part in the estimates. Test rows that only repeat training rows do not count again."""
-        assert self.loaded is not None
-        copied = self.loaded.copied_tests
-        is_new = np.ones(len(self.loaded.test), bool) if copied is None else ~copied
-        if not is_new.all() and not self.tests_repeat:
-            self.site.note(f"{(~is_new).sum():,} test rows are also training rows, so the estimates count them once")
-        elif is_new.all() and self.tests_repeat:
-            self.site.note(
-                "many rows have equal values, so the estimates count the test rows as other patients. Remedy: if they "
-                "are copies of training rows, leave out --test-table"
-            )
-        rows, patients = np.concatenate([self.loaded.train, self.loaded.test[is_new]]), self.train_patients
-        if patients is not None and self.patients is not None:
-            patients = np.append(patients, self.patients[is_new])
-        return SiteStudy(self.schema, rows, patients, least)
+    def site_study(self) -> SiteStudy:
+        """Returns the site's part in the estimates. Call it after the opening round, which may raise a doubt."""
+        assert self.sent is not None
+        return self.sent.site_study(is_in_doubt=False)
 
     def score(self, module: nn.Module) -> Scores:
         """On the site's test rows; errors are in the unit of the target."""
@@ -343,6 +329,12 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     file, private = home.path / Path(config.table).expanduser(), genesis.training.privacy is not None
     by_schema = not private or read_privacy(home)[0].by_schema
     table = load_table(schema, file, test_file, config.decimal, config.encoding, by_schema=by_schema)
+    whole, sent = table, None
+    if genesis.training.newton and not genesis.recipe.secure_aggregation:
+        sent = SentRows(schema, table, config.cell_patients_min)
+        table = sent.with_scored_tests(table)
+        if genesis.left_out_name == config.name:  # It sends no sums in this run, but scores of its training rows.
+            table, sent = sent.with_described_rows(table), None
     classes, parts = target_of(schema).classes, (table.train, table.test)
     width = {None: 1, "poisson": 2, "cox": 3}[schema.loss]
     tensors = [
@@ -360,13 +352,16 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
             inputs.copy_(torch.from_numpy(features(rows, schema, scaler)))
             outputs.copy_(torch.from_numpy(labels(rows, schema, scaler, stratum)))
 
-    opening = scale(home, genesis, [one.name for one in schema.quantities], quantities(table.train, schema), use)
-    notes = (*table.notes, *_drift(table.train, schema, genesis.training))
+    described = quantities(table.train if sent is None else table.train[sent.described], schema)
+    opening = scale(home, genesis, [one.name for one in schema.quantities], described, use)
+    notes = [*table.notes, *_drift(table.train, schema, genesis.training)]
+    if sent is not None and genesis.left_out is None:
+        notes += sent.notes(has_estimates=genesis.has_estimates)
     site = SiteData(home, genesis, Counts(table.samples, len(table.train), len(table.test)), digest, notes, opening)
     if table.tests_are_copies:
-        site.cohort = summarize(schema, table.train, table.test[:0], table.samples // 2)
+        site.cohort = summarize(schema, whole.train, whole.test[:0], table.samples // 2)
     else:
-        site.cohort = summarize(schema, table.train, table.test, table.samples)
+        site.cohort = summarize(schema, whole.train, whole.test, table.samples)
     task = Task(
         TABLE_TASK,
         partial(table_module, schema),
@@ -389,5 +384,5 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
         train_outcome=table.train[:, len(schema.columns) :].copy(),
         train_patients=table.train_patients,
         tests_repeat=table.tests_repeat,
-        loaded=table if genesis.training.newton else None,
+        sent=sent,
     )

@@ -25,7 +25,6 @@ def test_judged_and_masked_networks_get_only_another_revision(old):
     "old",
     [
         genesis(rule="huber-mean"),
-        genesis(newton=True, **JUDGED),
         genesis(newton=True, **MASKS),
         genesis(0, **MASKS),
         genesis(shared_noise=True, **MASKS),
@@ -35,6 +34,11 @@ def test_judged_and_masked_networks_get_only_another_revision(old):
 )
 def test_other_networks_go_on_as_they_are(old):
     assert upgraded(old) is None
+
+
+def test_unmasked_regression_gets_the_rounds_to_begin_anew():
+    new = upgraded(genesis(newton=True, **JUDGED))
+    assert (new["recipe"]["revision"], new["training"]["steps"], upgraded(new)) == (10, 140, None)
 
 
 def test_former_rule_takes_both_steps():

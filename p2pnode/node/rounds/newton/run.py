@@ -6,7 +6,6 @@ import numpy as np
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import EMPTY_ROUNDS_MAX, NARROWER, too_wide_for_estimates
-from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.sitedata.fit_record import FitRecord, ModelOutcome, write_fit
 from p2pnode.sitedata.tables.regression.model_fit import ModelFit
 from p2pnode.sitedata.tables.regression.site_model import SiteModel
@@ -30,10 +29,10 @@ class NewtonRun:
         stop_at: the step at which the network should end, once all has converged and many rounds remain. Thread-safe.
     """
 
-    def __init__(self, genesis: Genesis, config: NodeConfig, learner: Learner) -> None:
+    def __init__(self, genesis: Genesis, learner: Learner) -> None:
         assert isinstance(learner, Trainer)
         assert isinstance(learner.task, TableTask)
-        self.genesis, self._config, self._task, self._module = genesis, config, learner.task, learner.module
+        self.genesis, self._task, self._module = genesis, learner.task, learner.module
         self.fit = ModelFit(self._task.schema, learner.vector.numpy(), robust=genesis.f > 0)
         self.study = Study(self._task.schema, len(genesis.members)) if genesis.has_estimates else None
         self.converged_after = np.zeros(1, "<i8")
@@ -51,16 +50,12 @@ class NewtonRun:
         A task's `tamper` aims at the present model, so its rows are made anew each time.
         """
         if self._site_model is None or self._task.tamper is not None:
-            least = None if self.genesis.recipe.secure_aggregation else self._config.cell_patients_min
-            self._site_model = self._task.site_model(self._module, least)
+            self._site_model = self._task.site_model(self._module, is_sent=True)
         return self._site_model
 
     @cached_property
     def site_study(self) -> SiteStudy:
-        found = self._task.site_study(self._config.cell_patients_min)
-        if found.note is not None:
-            self._task.site.note(found.note)
-        return found
+        return self._task.site_study()
 
     def keep(self, step: int) -> None:
         """Brings the home's record up to the common state after so many rounds. The members sign what it says."""

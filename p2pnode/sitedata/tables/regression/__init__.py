@@ -8,6 +8,7 @@ in any way that it likes. All members then take the same step from everybody's s
 | the model, for predictions | `site_model` | `model_fit`, with `matrices` and `defence` against liars |
 | the estimates, for a paper | `site_study` | `study` with `study_fit` and `fit_rows`, and `estimates` |
 
-`likelihoods`, `terms` and `small_cells` serve the sites. `statements`, `newton` and `algebra` serve all members.
+`sendable`, `small_cells`, `likelihoods` and `terms` serve the sites.
+`statements`, `newton` and `algebra` serve all members.
 `agreement` has the rule that keeps one liar from steering the `study_notes`, or the marks of `undetermined`.
 """

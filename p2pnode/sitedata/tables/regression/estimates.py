@@ -16,8 +16,9 @@ from p2pnode.sitedata import study_table
 from p2pnode.sitedata.fit_record import StudyFit, StudyRecord, StudySite
 from p2pnode.sitedata.tables.regression import study_notes
 from p2pnode.sitedata.tables.regression.agreement import has_term
-from p2pnode.sitedata.tables.regression.terms import study_terms
+from p2pnode.sitedata.tables.regression.terms import Term, study_terms
 from p2pnode.sitedata.tables.rows import target_of
+from p2pnode.sitedata.wording import listed
 from p2pnode.system.json_text import finite
 
 
@@ -92,9 +93,18 @@ class EstimatesTable:
             *study_notes.of_moves(self.terms(), is_linear=self._is_linear),
             *study_notes.of_errors(study),
         ]
+        if filled := [*{term.column.name: 0 for term in terms.values() if self._has_empty_cells(term)}]:
+            notes.append(
+                f"some sites state empty cells in {listed(filled)}. Releases before 2.0.0 filled them in, which can "
+                "give false findings. Remedy: if such a release ran this study, run it again"
+            )
         if f > 1:
             notes.append(f"two lying sites can make a finding that holds, although the model tolerates f = {f}")
         return notes
+
+    def _has_empty_cells(self, term: Term) -> bool:
+        cohorts = (site.cohort for site in self._study.sites.values())
+        return term.column.can_be_missing and any(cohort.columns[term.place].empty for cohort in cohorts)
 
     def _estimate(self, fit: StudyFit, index: int) -> EstimateJson:
         found: EstimateJson = {
@@ -133,6 +143,8 @@ class EstimatesTable:
         return {
             **group,
             "withheld": sum(site.withheld for site in sites),
+            "incomplete": sum(site.incomplete for site in sites),
+            "in_doubt": sum(site.in_doubt for site in sites),
             "patients": sum(site.patients for site in sites),
             "events": None if self._is_linear else sum(map(study_notes.events_of, cohorts)),
             "time_at_risk": sum(one.rows * one.columns[-2].mean for one in cohorts) if has_period else None,

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.aggregation.reproducible import total
-from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema
+from p2pnode.config.data_schema import MAGNITUDE_MAX
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression.newton import Record
 
@@ -28,15 +28,10 @@ class FitRows:
         sites: each member's record `site` of `Statements`, with zeros for a member that the fit lacks.
     """
 
-    def __init__(self, schema: DataSchema, sites: Record) -> None:
+    def __init__(self, sites: Record) -> None:
         self.sites = sites
-        self._is_filled = (sites["empty"] > 0) & [one.indicator and not one.classes for one in schema.row_columns]
         self.rows, self.patients = (int(sites[name].sum(dtype=np.int64)) for name in ("rows", "patients"))
         self.members: NDArray[np.bool_] = sites["rows"] > 0
-
-    @cached_property
-    def means(self) -> Numbers:
-        return self._mean(self.sites["mean"])
 
     @cached_property
     def scales(self) -> Numbers:
@@ -47,15 +42,8 @@ class FitRows:
 
     @property
     def has_outliers(self) -> NDArray[np.bool_]:
-        """Returns whether each column has outliers. Another site's code makes one of a filled cell, by the mean."""
-        usual, has_values = self.sites["usual"], self.sites["empty"] < self.sites["rows"][:, None]
-        spreads = self._deviations + np.abs(self.sites["mean"] - self.means) * (self._is_filled & has_values)
-        return np.asarray(spreads.max(0) / _OUTLYING > np.where(usual > 0, usual, np.inf).min(0))
-
-    @property
-    def needs_means(self) -> bool:
-        """Returns whether the sums depend on the `means`, because these fill some empty number."""
-        return bool(self._is_filled.any())
+        usual = self.sites["usual"]
+        return np.asarray(self._deviations.max(0) / _OUTLYING > np.where(usual > 0, usual, np.inf).min(0))
 
     @property
     def _deviations(self) -> Numbers:

@@ -56,7 +56,9 @@ class Blur:
         if (lacking := _BLURRED_MIN * patients.least - patients.count(~kept)) > 0:
             others = np.setdiff1d(patients.numbers, patients.numbers[~kept])
             kept &= ~np.isin(patients.numbers, others[:lacking])
-            kept = small_cells.without_small_cells(schema, rows, patients, kept)
+        # The gradients have the true moments of the blurred rows, so those need enough patients in each category too.
+        while (more := small_cells.companions(schema, rows, patients, ~kept)).any() or lacking > 0:
+            kept, lacking = small_cells.without_small_cells(schema, rows, patients, kept & ~more), 0
         columns = np.repeat(np.arange(len(schema.columns)), [column.width for column in schema.columns])
         groups = _groups(schema, rows, patients, inputs, columns) if has_room else columns
         return cls(np.flatnonzero(~kept), groups)
@@ -112,6 +114,8 @@ class SiteModel:
     ) -> None:
         self._x, self._blur = np.ones((len(features), features.shape[1] + 1)), blur
         self._x[:, :-1] = features
+        if not len(features):  # One row of zeros makes all sums 0.
+            self._x, labels = np.zeros((1, self._x.shape[1])), np.zeros((1, *labels.shape[1:]))
         self._outcome = _outcome(schema, scaler, labels.astype(np.float64))
         if schema.loss == "cox":  # Only differences between rows count, and large means would cost precision.
             self._x[:, :-1] -= self._x[:, :-1].mean(axis=0)

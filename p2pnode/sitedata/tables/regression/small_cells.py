@@ -72,34 +72,48 @@ def categories_of(column: Column, cells: Numbers, patients: Patients) -> list[Ma
     return [~empty, empty] if column.indicator else []
 
 
-def columns_with_small_cells(schema: DataSchema, rows: Numbers, patients: Patients) -> list[str]:
-    """Returns the names of the columns that have a small category, or else of those with a small pair."""
+def columns_with_small_cells(schema: DataSchema, rows: Numbers, patients: Patients, *, pairs: bool) -> list[str]:
+    """Returns the names of the columns with a small category, or else, with `pairs`, of those with a small pair."""
+    if not len(rows):
+        return []
     members, names = _categories(schema, rows, patients)
-    small = patients.small_pairs(members)
-    involved = np.asarray(small.diagonal() if small.diagonal().any() else small.any(axis=0))
+    involved = np.array([*map(patients.is_small, members)], bool)
+    if pairs and not involved.any():
+        involved = np.asarray(patients.small_pairs(members).any(axis=0))
     return list(dict.fromkeys(name for name, is_involved in zip(names, involved, strict=True) if is_involved))
 
 
-def without_small_cells(schema: DataSchema, rows: Numbers, patients: Patients, kept: Mask) -> Mask:
+def without_small_cells(
+    schema: DataSchema, rows: Numbers, patients: Patients, kept: Mask, *, pairs: bool = True
+) -> Mask:
     """Returns those of the `kept` rows that remain once no cell is small. Leaving rows out may make other cells small.
 
-    The outcome has no say in this, so a regression on the remaining rows is not biased.
+    The outcome has no say in this, so a regression on the remaining rows is not biased. A gradient shows no `pairs`.
     """
     kept = kept.copy()
-    while kept.any() and (exposed := _in_small_cells(schema, rows[kept], patients[kept])).any():
+    while kept.any() and (exposed := _in_small_cells(schema, rows[kept], patients[kept], pairs=pairs)).any():
         kept[np.flatnonzero(kept)[exposed]] = False
     return kept
 
 
-def _in_small_cells(schema: DataSchema, rows: Numbers, patients: Patients) -> Mask:
-    members = _categories(schema, rows, patients)[0]
-    small = patients.small_pairs(members)
-    if (rare := small.diagonal()).any():  # These go first, which spares the search among the pairs.
+def companions(schema: DataSchema, rows: Numbers, patients: Patients, chosen: Mask) -> Mask:
+    """Returns further rows, with which the `chosen` ones have enough patients in each of their categories."""
+    found = chosen.copy()
+    for category in _categories(schema, rows, patients)[0]:
+        if patients.is_small(cell := category & found):
+            others = np.setdiff1d(patients.numbers[category], patients.numbers[cell])
+            found |= category & np.isin(patients.numbers, others[: patients.least - patients.count(cell)])
+    return found & ~chosen
+
+
+def _in_small_cells(schema: DataSchema, rows: Numbers, patients: Patients, *, pairs: bool) -> Mask:
+    members = np.vstack([_categories(schema, rows, patients)[0], np.ones(len(rows), bool)])
+    if any(rare := [*map(patients.is_small, members)]) or not pairs:  # These go first, which spares the pairs' search.
         return np.asarray(members[rare].any(axis=0))
+    small = patients.small_pairs(members)
     involved = small.any(axis=0)
-    members, pairs = members[involved], small[np.ix_(involved, involved)].astype(np.float32)
-    exposed = [((pairs @ members[:, part] > 0) & members[:, part]).any(axis=0) for part in _parts(members)]
-    return np.concatenate(exposed) | patients.is_small(np.ones(len(rows), bool))
+    members, cells = members[involved], small[np.ix_(involved, involved)].astype(np.float32)
+    return np.concatenate([((cells @ members[:, part] > 0) & members[:, part]).any(axis=0) for part in _parts(members)])
 
 
 def _categories(schema: DataSchema, rows: Numbers, patients: Patients) -> tuple[Mask, list[str]]:

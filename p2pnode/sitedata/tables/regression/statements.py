@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema
 from p2pnode.config.newton import model_shape
 from p2pnode.sitedata.cohort import Cohort, ColumnSummary
-from p2pnode.sitedata.fit_record import StudySite
+from p2pnode.sitedata.fit_record import OMITTED, StudySite
 from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.newton import Fields, Record
 from p2pnode.sitedata.tables.regression.terms import study_terms
@@ -37,7 +37,7 @@ class Statements:
         self.has_outer = schema.group is not None or schema.loss == "poisson"
         columns, entries = len(schema.row_columns), algebra.triangle_size(self.size)
         site: Fields = [
-            *((name, "<u4", ()) for name in ("answers", "rows", "withheld", "patients")),
+            *((name, "<u4", ()) for name in ("answers", "rows", "patients", *OMITTED)),
             ("empty", "<u4", (columns,)),
             ("counts", "<u4", (sum(len(column.classes) for column in schema.row_columns),)),
             *((name, "<f8", (columns,)) for name in ("mean", "deviation", "usual")),
@@ -68,8 +68,9 @@ class Statements:
         """Writes the description of a site's rows into the record `site` of its statement."""
         columns = rows.cohort.columns
         site["answers"], site["rows"], site["patients"] = 1, rows.cohort.rows, rows.patients
-        site["withheld"], site["counts"] = rows.withheld, [count for column in columns for count in column.counts]
-        site["usual"] = usual
+        site["usual"], site["counts"] = usual, [count for column in columns for count in column.counts]
+        for name in OMITTED:
+            site[name] = getattr(rows, name)
         for name in ("empty", "mean", "deviation"):
             site[name] = [getattr(column, name) for column in columns]
 
@@ -83,7 +84,7 @@ class Statements:
             for empty, mean, deviation, counts in figures
         ]
         cohort = Cohort(rows=int(site["rows"]), left_out=0, columns=columns)
-        return StudySite(cohort=cohort, withheld=int(site["withheld"]), patients=int(site["patients"]))
+        return StudySite(cohort=cohort, **{name: int(site[name]) for name in ("patients", *OMITTED)})
 
     def _counts(self, site: Record) -> list[NDArray[np.int64]]:
         ends = np.cumsum([len(column.classes) for column in self.schema.row_columns])

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from p2pnode.aggregation.reproducible import total
 from p2pnode.config.newton import ROUNDS, model_shape, regression_of
-from p2pnode.sitedata.fit_record import GAPS, Errors, StudyFit
+from p2pnode.sitedata.fit_record import GAPS, OMITTED, Errors, StudyFit
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.fit_rows import FitRows
@@ -116,7 +116,7 @@ class Fit:
 
     @property
     def rows(self) -> FitRows:
-        return FitRows(self._schema, self._record["described"])
+        return FitRows(self._record["described"])
 
     def reopen(self) -> None:
         """Asks the sites again. The result remains until they describe other rows."""
@@ -154,7 +154,7 @@ class Fit:
             rounds=int(outcome["rounds"]),
             sites=[name for name, counts in zip(names, rows.members, strict=True) if counts],
             rows=rows.rows,
-            withheld=int(rows.sites["withheld"].sum(dtype=np.int64)),
+            omitted=sum(int(rows.sites[name].sum(dtype=np.int64)) for name in OMITTED),
             freedom=int(outcome["freedom"]),
             errors=_ERRORS[int(outcome["errors"])],
             estimates=outcome["estimates"].tolist(),
@@ -179,7 +179,7 @@ class Fit:
         self._record["described"] = self._record["answers"]
         _clear(self._state)
         _clear(self._outcome)
-        return not (has_moved or self.rows.needs_means)
+        return not has_moved
 
     def _advance(self, sums: Record, rows: FitRows) -> None:
         """Takes one step, and concludes if it is the second short one in a row."""

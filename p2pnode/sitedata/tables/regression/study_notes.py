@@ -7,7 +7,7 @@ import numpy as np
 
 from p2pnode.outputs.estimates import MOVE_MIN, EstimateJson, TermJson, move_of
 from p2pnode.sitedata.cohort import Cohort
-from p2pnode.sitedata.fit_record import Gap, StudyFit, StudyRecord
+from p2pnode.sitedata.fit_record import Gap, StudyFit, StudyRecord, StudySite
 from p2pnode.sitedata.tables.regression.agreement import dissenters, gap_in, has_term, weakest_gap
 from p2pnode.sitedata.tables.regression.terms import Term
 from p2pnode.sitedata.tables.regression.undetermined import terms_in_words
@@ -34,6 +34,12 @@ _ERRORS = {
     "sandwich": "the counts vary more than a Poisson model expects, so the standard errors are sandwich errors",
     "cluster": "some patients have several rows, so the standard errors are sandwich errors, clustered by patient. "
     "That does not make the estimates conditional on matched sets",
+}
+
+_OMITTED = {
+    "in_doubt": "that look unfit for this regression, until their owners have corrected or confirmed them",
+    "incomplete": "with empty cells",
+    "withheld": "in small cells, whose sums could reveal patients",
 }
 
 _NO_RESULT = "no finding can hold, because these fits"
@@ -83,23 +89,20 @@ def of_absent_sites(study: StudyRecord) -> Iterator[str]:
 def of_rows(study: StudyRecord, *, is_linear: bool) -> Iterator[str]:
     """Each site states these figures about itself. So the notes name it, and advise nothing."""
     sites = study.sites
-    if total := sum(site.withheld for site in sites.values()):
-        parts = (
-            f"{site.withheld:,} of {site.withheld + site.cohort.rows:,} at {name}"
-            for name, site in sites.items()
-            if site.withheld
-        )
-        yield (
-            f"the estimates lack {counted(total, 'row')} in small cells, whose sums could reveal patients: "
-            f"{', '.join(parts)}. Each site's own notes name the columns"
-        )
+    for kind, cause in _OMITTED.items():
+        if counts := {name: count for name, site in sites.items() if (count := getattr(site, kind))}:
+            parts = (f"{count:,} of {_all_rows(sites[name]):,} at {name}" for name, count in counts.items())
+            yield (
+                f"the estimates lack {counted(sum(counts.values()), 'row')} {cause}: {', '.join(parts)}. Each site's "
+                "own notes name the columns"
+            )
     if not is_linear and (idle := [name for name, site in sites.items() if _has_one_outcome(site.cohort)]):
         yield f"the rows of {', '.join(idle)} add nothing to the estimates, because they all have the same outcome"
 
 
 def of_gaps(study: StudyRecord, terms: Mapping[int, Term]) -> Iterator[str]:
     """Yields the notes on the terms that the pooled fit leaves open. `terms` are by the indices of the coefficients."""
-    pooled, where = study.fits[0], " in the rows that are not withheld"
+    pooled, where = study.fits[0], " in the rows that count"
 
     def cause_of(index: int) -> tuple[Gap | None, tuple[str, ...]]:
         sites = dissenters(study, lambda fit: gap_in(fit, index) and has_term(study, fit, index, terms[index]))
@@ -110,7 +113,7 @@ def of_gaps(study: StudyRecord, terms: Mapping[int, Term]) -> Iterator[str]:
         cause, remedy = _CAUSES[gap]
         yield (
             f"there is no estimate for {terms_in_words([terms[index] for index in indices])}"
-            f"{where * any(site.withheld for site in study.sites.values())}: {cause}. "
+            f"{where * any(_all_rows(site) > site.cohort.rows for site in study.sites.values())}: {cause}. "
         ) + _advice(sites, remedy, "have the table checked there before you change the schema")
 
 
@@ -157,6 +160,10 @@ def of_errors(study: StudyRecord) -> Iterator[str]:
 def events_of(cohort: Cohort) -> int:
     target = cohort.columns[-1]
     return sum(target.counts[1:]) if target.counts else round(target.mean * cohort.rows)
+
+
+def _all_rows(site: StudySite) -> int:
+    return site.cohort.rows + site.withheld + site.incomplete + site.in_doubt
 
 
 def _advice(sites: Sequence[str], remedy: str, check: str) -> str:

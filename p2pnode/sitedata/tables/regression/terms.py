@@ -41,7 +41,7 @@ class Term:
     @property
     def is_studied(self) -> bool:
         """Returns whether the estimates have the term. A column with a single category needs no second one."""
-        return not (self.is_of_empty_cells and len(self.column.classes) == 1)
+        return self.column.can_be_missing or not self.is_of_empty_cells
 
     def values(self, rows: Numbers) -> Numbers:
         """Returns the term's value in each loaded row, in the column's own unit. An empty number is NaN."""
@@ -66,7 +66,7 @@ def model_terms(schema: DataSchema, scaler: Scaler) -> list[Term]:
 
 
 def study_terms(schema: DataSchema) -> list[Term]:
-    """Returns the terms of the estimates, in the columns' own units. They compare an empty number with the mean."""
+    """Returns the terms of the estimates, in the columns' own units. Complete rows have no term of empty cells."""
     unscaled = Scaler((0.0,) * len(schema.quantities), (1.0,) * len(schema.quantities))
     return [
         replace(term, name=f"{term.column.name} missing, against the mean")

@@ -30,18 +30,19 @@ def undetermined_terms(
     found = fit.undetermined(contrasts(schema, terms, outputs)).reshape(outputs, -1)
     if study is not None and (indices := uncompared(study, trusts_pooled=trusts_pooled)):
         studied = np.flatnonzero([term.is_studied for term in terms] * outputs)
-        found.flat[studied[indices]] = True
+        # The study has no empty cells, so it says nothing about their terms.
+        found.flat[[at for at in studied[indices] if not terms[at % len(terms)].is_of_empty_cells]] = True
     return np.flatnonzero(found & [term.input is not None for term in terms]).tolist()
 
 
 def uncompared(study: StudyRecord, *, trusts_pooled: bool = False) -> list[int]:
     """Returns the indices of the study's coefficients that no site can compare within its own rows, by `agreement`.
 
-    A fit that lacks most rows shows nothing, because the model trains on the withheld rows too.
+    A fit that lacks most rows shows nothing, because the model trains on many of those too.
     """
 
     def shows(index: int, fit: StudyFit) -> bool:
-        return gap_in(fit, index) in ("no contrast", "collinear") and fit.rows > fit.withheld
+        return gap_in(fit, index) in ("no contrast", "collinear") and fit.rows > fit.omitted
 
     pooled = study.fits[0]
     claimed = (index for index in range(len(pooled.gaps)) if shows(index, pooled))

@@ -52,7 +52,7 @@ def term(column, value, error=0.1, without=None, of="yes", words=", per unit", m
 def study(terms, regression="logistic", columns=None, **total):
     fit = {"converged": True, "rounds": 6, "sites": SITES, "rows": 300, "errors": "model"}
     rows = {"source": "fitted", "rows": 100, "left_out": 0, "columns": columns or {}, "withheld": 0, "patients": 100}
-    rows |= {"events": 40, "time_at_risk": None}
+    rows |= {"incomplete": 0, "in_doubt": 0, "events": 40, "time_at_risk": None}
     whole = {"site": "all sites", "rows": 300, "patients": 300, "events": 120} | total
     return {
         "network": "ab",
@@ -234,7 +234,7 @@ def test_methods_give_rows_follow_up_empty_cells_adjustment_and_version(network_
     genesis = network_of_tables[0]
     genesis = genesis.model_copy(update={"training": genesis.training.model_copy(update={"data": schema})})
     described = {"age": quantity(60, 9, 30), "arm": {"counts": {"a": 150, "b": 150}, "empty": 0}}
-    found = study([MOVED], "cox", described, time_at_risk=9000.0, withheld=4)
+    found = study([MOVED], "cox", described, time_at_risk=9000.0, withheld=4, incomplete=7)
     found["fits"][3]["errors"] = "cluster"
     for site, time in zip(found["sites"], (500.0, 1000.0, 7500.0), strict=False):
         site["time_at_risk"] = time
@@ -243,6 +243,7 @@ def test_methods_give_rows_follow_up_empty_cells_adjustment_and_version(network_
         "300 rows from 3 sites: node0, node1 and node2",
         "withheld 4 further rows",
         "time (days) to status = dead",
+        "omitted 7 rows with a missing value",
         "120 events",
         "9,000 in total, and 30 for each patient",
         "ranged from 5 to 75",
@@ -256,7 +257,6 @@ def test_methods_give_rows_follow_up_empty_cells_adjustment_and_version(network_
         "p2pnode 9.8",
     ]
     assert [words for words in expected if words not in text] == []
-    assert "missing category" not in text
 
 
 @pytest.mark.parametrize(

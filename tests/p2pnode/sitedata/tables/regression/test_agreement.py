@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from benchmarks.estimates.in_process import statements_of
+from benchmarks.estimates.in_process import site_study, statements_of
 from benchmarks.estimates.tables import KINDS, outcome_of, table_of
 from p2pnode.node.rounds.newton.run import NewtonRun
 from p2pnode.outputs.estimates import side_of
@@ -20,7 +20,6 @@ from p2pnode.sitedata.fit_record import GAPS, StudyFit, StudyRecord
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
-from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.study import Study
 from p2pnode.sitedata.tables.regression.undetermined import uncompared
 
@@ -52,7 +51,7 @@ def sites_of(kind, flaw):
         weight[:60:4] = np.nan
     patients = np.arange(180.0) if kind == "cox" else None
     table = table_of("", kind, sites, {"severity": severity, "weight": weight, "drug": drug}, outcome, patients)
-    return table.schema, [SiteStudy(table.schema, one.rows, one.patients, 3) for one in table.of_sites()]
+    return table.schema, [site_study(one, 3) for one in table.of_sites()]
 
 
 def record_of(kind, flaw, members, lie=None):

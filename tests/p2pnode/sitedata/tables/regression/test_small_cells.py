@@ -3,13 +3,16 @@ from itertools import combinations_with_replacement
 import numpy as np
 import pytest
 
-from benchmarks.estimates.in_process import scaler_of
+from benchmarks.estimates.in_process import scaler_of, site_study, statements_of
 from benchmarks.estimates.tables import KINDS, outcome_of, table_of
+from p2pnode.config.newton import coefficients_of
+from p2pnode.sitedata.statistics import Scaler, combine, report
+from p2pnode.sitedata.tables.regression.sendable import sendable_rows
 from p2pnode.sitedata.tables.regression.site_model import Blur, SiteModel
-from p2pnode.sitedata.tables.regression.site_study import SiteStudy, sendable_rows
 from p2pnode.sitedata.tables.regression.small_cells import Patients
 from p2pnode.sitedata.tables.regression.study import Study
-from p2pnode.sitedata.tables.rows import features, labels
+from p2pnode.sitedata.tables.rows import SiteTable, features, labels, quantities
+from p2pnode.sitedata.tables.sent_rows import SentRows
 
 pytestmark = pytest.mark.long
 
@@ -32,7 +35,7 @@ def small_site(seed):
 def answer(table, least):
     study = Study(table.schema, 1)
     out = np.zeros(study.statements.dtype.itemsize, np.uint8)
-    SiteStudy(table.schema, table.rows, table.patients, least).answer(study, 0, out)
+    site_study(table, least).answer(study, 0, out)
     return out.view(study.statements.dtype)[0]
 
 
@@ -50,7 +53,10 @@ def test_no_sum_of_a_study_has_a_small_cell():
         assert not [cell for cell in cells if 0 < len(set(patients[cell])) < least], seed
         assert not 0 < len(rows) < 3 * sum(len(np.unique(cells)) - 1 for cells in values), seed
         stated = answer(table, least)
-        assert (stated["site"]["rows"], stated["site"]["withheld"]) == (kept.sum(), (~kept).sum())
+        assert (stated["site"]["rows"], stated["site"]["withheld"]) == (
+            kept.sum(),
+            (~kept & ~np.isnan(table.rows[:, 3])).sum(),
+        )
         if kept.any():  # The withheld rows have no part in any sum.
             assert stated["fits"].tobytes() == answer(table.only(kept), 1)["fits"].tobytes(), seed
         else:
@@ -85,3 +91,84 @@ def test_cell_counts_each_patient_once_however_many_other_rows_they_have(with_ev
     events[: 20 * with_event : 10] = 1
     table = table_of("", "poisson", np.zeros(2000), {"dose": np.arange(2000.0)}, [events], patients)
     assert sendable_rows(table.schema, table.rows, table.patients, 3)[0].sum() == sent
+
+
+def site_table(table, trains, *, tests_all=False):
+    """Returns the site's table as a node loads it. With `tests_all`, it is also its own test table."""
+    tests = np.ones_like(trains) if tests_all else ~trains
+    of_tests, of_train = (None if table.patients is None else table.patients[kept] for kept in (tests, trains))
+    copied = tests if tests_all else None
+    return SiteTable(
+        table.rows[trains], table.rows[tests], len(trains), (), of_tests, tests_all, of_train, tests_all, copied
+    )
+
+
+def test_no_sum_and_no_difference_of_two_sums_has_a_small_category():
+    differing = 0
+    for seed in range(150):
+        table, patients = small_site(seed)
+        trains = (patients % 4 > 0) | (seed % 3 == 0)
+        study, model, *_ = sendable_rows(table.schema, table.rows, table.patients, 3, trains)
+        values = [*table.rows[:, :3].T, np.isnan(table.rows[:, 3]), np.zeros(len(trains))]
+        if table.kind != "linear":
+            values.append(table.rows[:, -1] > 0 if table.schema.loss else table.rows[:, -1])
+        cells = [cells == value for cells in values for value in np.unique(cells)]
+        if table.schema.loss:
+            cells = [cell for cell in cells if not np.array_equal(cell, table.rows[:, -1] == 0)]
+        for kept in study, model, study ^ model:
+            assert not [cell for cell in cells if 0 < len(set(patients[kept & cell])) < 3], seed
+        assert not (model & ~trains).any()
+        differing += study.any() and model.any() and (study ^ model).any()
+    assert differing > 30
+
+
+@pytest.mark.parametrize("tests_all", [False, True])
+@pytest.mark.parametrize("lone", ["category", "empty cell"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_nothing_that_a_site_sends_depends_on_a_withheld_patient(kind, lone, tests_all):
+    def sent(age):
+        random = np.random.default_rng(0)
+        columns = {"age": random.normal(size=200), "dose": random.normal(size=200), "ward": np.arange(200) % 2}
+        columns["age"][0] = age
+        columns["ward" if lone == "category" else "dose"][0] = 2 if lone == "category" else np.nan
+        table = table_of("", kind, np.zeros(200), columns, outcome_of(kind, np.zeros(200), random))
+        loaded = site_table(table, (np.arange(200) < 150) | tests_all, tests_all=tests_all)
+        rows, schema, study = SentRows(table.schema, loaded, 3), table.schema, Study(table.schema, 1)
+        statistics = report(quantities(loaded.train[rows.described], schema))
+        scaler = Scaler.of_result(combine([statistics], 0))
+        model = rows.site_model(scaler, features(loaded.train, schema, scaler), labels(loaded.train, schema, scaler))
+        point = np.linspace(0, 0.3, coefficients_of(schema))
+        sums = [model.gradient(point, 0 * point)[0], model.information(point), rows.with_scored_tests(loaded).test]
+        return statistics, *(
+            one.tobytes() for one in (*sums, statements_of(study, [rows.site_study(is_in_doubt=False)])[0])
+        )
+
+    assert sent(0.3) == sent(-1.7)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_site_whose_rows_are_all_withheld_sends_zeros_for_the_model(kind):
+    random = np.random.default_rng(0)
+    table = table_of("", kind, np.zeros(8), {"ward": np.arange(8)}, outcome_of(kind, np.zeros(8), random))
+    schema, scaler, loaded = table.schema, scaler_of(table), site_table(table, np.arange(8) < 6)
+    rows, point = SentRows(schema, loaded, 3), np.ones(coefficients_of(schema))
+    model = rows.site_model(scaler, features(loaded.train, schema, scaler), labels(loaded.train, schema, scaler))
+    assert not np.append(np.append(*model.gradient(point, 0 * point)), model.information(point)).any()
+    assert "the model lacks 6 rows" in next(rows.notes(has_estimates=False))
+
+
+def test_blurred_rows_have_enough_patients_in_each_category():
+    """The gradients have their true moments, so a lone one would be the difference from the matrix."""
+    blurred = 0
+    for seed in range(0, 80, 2):
+        table = small_site(seed)[0]
+        table = table.only(sendable_rows(table.schema, table.rows, None, 3, np.ones(len(table.rows), bool)).model)
+        inputs = features(table.rows, table.schema, scaler_of(table)) if len(table.rows) else None
+        if inputs is not None and (
+            blur := Blur.of(table.schema, table.rows, Patients.of(None, len(inputs), 3), inputs)
+        ):
+            assert all(np.unique(cells, return_counts=True)[1].min() >= 3 for cells in table.rows[blur.rows, :3].T), (
+                seed
+            )
+            blurred += len(blur.rows) < len(inputs)
+    assert blurred > 5

@@ -4,11 +4,10 @@ import numpy as np
 import pytest
 
 from benchmarks.estimates.hard_cases import hard_cases
-from benchmarks.estimates.in_process import statements_of, study_of
+from benchmarks.estimates.in_process import site_study, statements_of, study_of
 from benchmarks.estimates.tables import KINDS, draw, outcome_of, table_of
 from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
-from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.study import Study
 
 pytestmark = pytest.mark.long
@@ -41,7 +40,7 @@ def estimates_of(table):
 def disturbed(table, change, rounds=40):
     """Returns the estimates if `change(study, round, parts)` alters the statements of each round."""
     study = Study(table.schema, 3)
-    sites = [SiteStudy(table.schema, one.rows, one.patients, 3) for one in table.of_sites()]
+    sites = [site_study(one, 3) for one in table.of_sites()]
     for step in range(rounds):
         parts = statements_of(study, sites)
         change(study, step, parts)
@@ -117,7 +116,11 @@ def test_separation_whose_information_is_lost_in_rounding_is_named():
 
 def test_all_terms_of_a_class_are_named_if_a_thin_margin_separates_it():
     """Six rows have the class 1. Rounding stops some of its estimates, which must not make the others look finite."""
-    table = draw(62)
+    table, columns = draw(62), {}
+    for column, cells in zip(table.schema.columns, table.rows.T, strict=False):
+        columns[column.name] = cells.astype(int) if column.classes else np.nan_to_num(cells, nan=np.nanmean(cells))
+        columns |= {f"no {column.name}": 1.0 * np.isnan(cells)} if column.indicator else {}
+    table = table_of("", table.kind, table.sites, columns, [table.rows[:, -1]], table.patients)
     others = replace(table, sites=table.sites.clip(max=2)).only(table.sites != 2)
     gaps = study_of(others, least=1).fits[0].gaps
     assert gaps == ["separation"] * 8 + [None] * 8
@@ -201,7 +204,7 @@ def test_reopened_study_of_corrected_rows_keeps_nothing_of_the_old_ones(rounds):
     mistyped.rows[0, 0], study = 99999999, Study(table.schema, 3)
     for rows, length in (mistyped, 10), (table, rounds):
         study.reopen()
-        sites = [SiteStudy(table.schema, one.rows, None, 3) for one in rows.of_sites()]
+        sites = [site_study(one, 3) for one in rows.of_sites()]
         for _ in range(length):
             study.receive(statements_of(study, sites))
     found = [one["estimate"] for one in EstimatesTable(table.schema, study.record(NAMES)).terms()]
@@ -340,17 +343,30 @@ def test_typing_error_at_one_site_leaves_the_fit_without_it():
     ]
 
 
-@pytest.mark.parametrize("late", [0, 1, 3])
-def test_empty_number_is_compared_with_the_mean_of_the_rows_in_each_fit(late):
+def test_rows_with_an_empty_cell_are_omitted_and_counted():
     table = with_empty_doses("linear")
-    empty = disturbed(table, lambda study, step, parts: step < late and parts.pop(0)).terms()[1]
-    assert empty["term"] == "dose missing, against the mean"
-    for found, kept in (empty, table.sites >= 0), (empty["without"]["node2"], table.sites < 2):
-        (dose, drug, y), sites = table.rows[kept].T, table.sites[kept]
-        x = np.column_stack(
-            [np.isnan(dose), np.nan_to_num(dose, nan=np.nanmean(dose)), drug, sites[:, None] == range(3)]
-        )
-        assert found["estimate"] == pytest.approx(np.linalg.lstsq(x, y)[0][0])
+    found, complete = estimates_of(table), estimates_of(table.only(~np.isnan(table.rows[:, 0])))
+    assert (found.terms(), len(found.terms())) == (complete.terms(), 2)
+    assert "lack 45 rows with empty cells: 15 of 60 at node0" in found.notes(f=0)[0]
+
+
+def false_findings(studies):
+    """Counts the intervals that exclude 0, for a drug without effect whose confounder is often missing at random."""
+    found = 0
+    for seed in range(studies):
+        random, kind = np.random.default_rng([95, seed]), ("linear", "logistic", "poisson", "cox")[seed % 4]
+        severity = random.normal(size=450)
+        drug = (1.5 * severity > random.logistic(size=450)).astype(int)
+        outcome = outcome_of(kind, severity - 0.5, random, visits=1000)
+        severity[random.random(450) < (0.3 if seed // 4 % 2 else 0.15 + 0.3 * drug)] = np.nan
+        table = table_of("", kind, np.arange(450) // 225, {"severity": severity, "drug": drug}, outcome)
+        low, high = estimates_of(table).terms()[-1]["interval"]
+        found += not low < 0 < high
+    return found
+
+
+def test_cells_that_are_missing_at_random_give_no_more_false_findings_than_chance():
+    assert false_findings(200) <= 14
 
 
 def test_exact_fit_makes_no_finding_of_rounding_errors():

@@ -102,9 +102,9 @@ def test_each_attack_on_data_changes_the_sums_of_the_model(init):
     with torch.no_grad():
         next(module.parameters())[1] = 1
     point = np.zeros(next(module.parameters()).shape[1] + 1)
-    honest = task.site_model(module, 3).gradient(point, point)[0]
+    honest = task.site_model(module, is_sent=True).gradient(point, point)[0]
     for attack in ("label-flip", "false-labels", "erase-class", *POISONS, *BACKDOORS):
-        false = poisoned(task, [attack]).site_model(module, 3).gradient(point, point)[0]
+        false = poisoned(task, [attack]).site_model(module, is_sent=True).gradient(point, point)[0]
         assert np.linalg.norm(false - honest) > 0.3 * np.linalg.norm(honest), attack
 
 
