@@ -49,11 +49,11 @@ def paragraphs(
     """
     schema = genesis.training.data
     assert schema is not None
-    described = exact = _exact_rows(table)
+    described = _exact_rows(table)
     if estimates is not None and estimates["fits"][0]["converged"] and estimates["sites"]:
         described = estimates["sites"][-1]
     found = [
-        [*_rows(described, estimates, names), *_excluded(exact, names), *_outcome(schema, described, estimates, names)],
+        [*_rows(described, estimates, names), *_excluded(table, names), *_outcome(schema, described, estimates, names)],
         [*_variables(schema, is_adjusted=estimates is not None), *_empty_cells(schema, described, estimates)],
         [] if estimates is None else [*_estimates(schema, estimates, names)],
         [*_prediction_model(genesis, schema, left_out, newton, has_estimates=estimates is not None)],
@@ -92,9 +92,10 @@ def _rows(group: GroupJson | None, estimates: EstimatesJson | None, names: Names
             )
 
 
-def _excluded(group: GroupJson | None, names: Names) -> Iterator[str]:
-    if group is not None and not isinstance(lacking := group["left_out"], str) and lacking:
-        yield f"{_whose(group, names)} excluded {counted(int(lacking), 'further row')} without a usable outcome."
+def _excluded(table: StudyTableJson | None, names: Names) -> Iterator[str]:
+    known = [group for group in (table["groups"] if table else ()) if not isinstance(group["left_out"], str)]
+    if known and (lacking := int(known[-1]["left_out"])):
+        yield f"{_whose(known[-1], names)} excluded {counted(lacking, 'further row')} without a usable outcome."
 
 
 def _whose(group: GroupJson, names: Names) -> str:

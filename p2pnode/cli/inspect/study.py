@@ -50,9 +50,13 @@ _EXACT = (
     "Percentages are of these rows."
 )
 
-WITHHELD = (
-    "The exact figures include rows that the estimates withhold. The difference between the two kinds of columns "
-    "reveals these patients, so publish only the “rows in the estimates”."
+_FITTED = (
+    "Columns of “rows in the estimates” are known to every member. Each site has stated its own figures: nobody can "
+    "check them, and a false one also changes those of all sites."
+)
+
+_ONLY_FITTED = (
+    "The table has no figures of all rows, because their difference would reveal those that the estimates lack."
 )
 
 _GAPS = {
@@ -76,6 +80,8 @@ def of_site(home: Home, genesis: Genesis, name: str, estimates: EstimatesJson | 
         return {"groups": [], "notes": [_NO_RECORD]}
     groups = _as_json(study_table.of_site(name, genesis, record))
     if estimates is not None and estimates["sites"]:
+        if only_fitted := _without_exact_figures(genesis, groups[:1], estimates):
+            return only_fitted
         groups[1:] = [_fitted(site) for site in estimates["sites"]]
     sources = {group["source"] for group in groups}
     notes = [
@@ -86,10 +92,7 @@ def of_site(home: Home, genesis: Genesis, name: str, estimates: EstimatesJson | 
         _EXACT,
     ]
     if "fitted" in sources:
-        notes.append(
-            "The other columns describe the rows in the study’s estimates, and every member has them. Each site has "
-            "stated its own figures: nobody can check them, and a false one also changes those of all sites."
-        )
+        notes.append(_FITTED)
     if "pooled" in sources:
         notes += [
             "The other columns have only what the members sent each other for training. They cover the training rows, "
@@ -102,12 +105,26 @@ def of_site(home: Home, genesis: Genesis, name: str, estimates: EstimatesJson | 
     return _content(genesis, groups, notes)
 
 
-def _fitted(site: GroupJson) -> GroupJson:
+def _without_exact_figures(
+    genesis: Genesis, exact: Sequence[GroupJson], estimates: EstimatesJson
+) -> StudyTableJson | None:
+    """Returns the table of the rows in the estimates alone, unless these are all the rows of the `exact` groups."""
+    rows, left_out = (
+        {site["site"]: site["rows"] for site in estimates["sites"]},
+        {one["site"]: one["left_out"] for one in exact},
+    )
+    if all(rows.get(group["site"]) == group["rows"] for group in exact if group["site"] != study_table.ALL_SITES):
+        return None
+    groups = [_fitted(site, left_out.get(site["site"], Gap.NOT_SHARED)) for site in estimates["sites"]]
+    return _content(genesis, groups, [_ONLY_FITTED, _FITTED])
+
+
+def _fitted(site: GroupJson, left_out: float | str = Gap.NOT_SHARED) -> GroupJson:
     return {
         "site": site["site"],
         "source": "fitted",
         "rows": site["rows"],
-        "left_out": Gap.NOT_SHARED,
+        "left_out": left_out,
         "columns": site["columns"],
     }
 
@@ -130,13 +147,12 @@ def of_testnet(folder: Path, honest: Sequence[str], estimates: EstimatesJson | N
         "before you pass this report on."
     )
     groups, notes = _as_json(study_table.of_testnet(genesis.training.data, cohorts)), [origin, _EXACT]
-    if (
-        estimates is not None
-        and estimates["sites"]
-        and (fitted := estimates["sites"][-1])["rows"] != groups[-1]["rows"]
-    ):
-        groups.append(_fitted(fitted))
-        notes.append("The last column describes the rows in the study’s estimates, as all nodes have stated them.")
+    if estimates is not None and estimates["sites"]:
+        if only_fitted := _without_exact_figures(genesis, groups, estimates):
+            return only_fitted
+        if (fitted := estimates["sites"][-1])["rows"] != groups[-1]["rows"]:
+            groups.append(_fitted(fitted))
+            notes.append("The last column describes the rows in the study’s estimates, as all nodes have stated them.")
     return _content(genesis, groups, notes)
 
 
@@ -151,17 +167,8 @@ def _as_json(groups: Sequence[Group]) -> list[GroupJson]:
     return [finite(asdict(group)) for group in groups]
 
 
-def reveals_withheld_rows(groups: Sequence[GroupJson]) -> bool:
-    """Returns whether the table describes a site, or all sites, both with and without its withheld rows."""
-    exact = {group["site"]: group["rows"] for group in groups if group["source"] == "exact"}
-    fitted = (group for group in groups if group["source"] == "fitted" and group["site"] in exact)
-    return any(group["rows"] not in (0, exact[group["site"]]) for group in fitted)
-
-
 def _content(genesis: Genesis, groups: list[GroupJson], notes: list[str]) -> StudyTableJson:
     schema = genesis.training.data
-    if reveals_withheld_rows(groups):
-        notes[0] += f" {WITHHELD}"
     if schema is not None and (period := schema.time or schema.exposure):
         notes.append(f"A row also lacks its target if it has no usable {period.name!r}.")
     if schema is not None and schema.target is not None and schema.target.events:

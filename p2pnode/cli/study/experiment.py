@@ -155,7 +155,7 @@ def make_report(
       p2pnode report runs/testnet
     """
     from p2pnode.cli.failures import warn_of
-    from p2pnode.cli.inspect import report, study
+    from p2pnode.cli.inspect import report
 
     made = report.make(folder, out, run, step, csv)
     warn_of(made.get("failure"))
@@ -164,7 +164,5 @@ def make_report(
     print_result(made, lambda _: made["report"], as_json=as_json)
     if csv is not None and not as_json:
         print_status("[bold]table[/]", f"{csv} has the study's first table")
-        if study.reveals_withheld_rows(made["study_table"]["groups"]):
-            print_status("[yellow]warning[/]", study.WITHHELD)
     if out is not None:
         warn_of_suffix(out, "HTML", (".html", ".htm"), "; a browser can print that as PDF")

@@ -1,4 +1,7 @@
-"""What a site should know of its own table, once a schema says how to read it."""
+"""What a site should know of its own table, once a schema says how to read it.
+
+The site's report has these notes. So they name columns and rows, and quote no text of a cell.
+"""
 
 from collections.abc import Iterator
 
@@ -48,9 +51,8 @@ def of_table(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]
 def of_column(values: Values, column: Column, cells: Numbers) -> Iterator[str]:
     """Signs that this table codes a column in another way than the schema's."""
     path = values.cells.path
-    if column.other and (unlisted := _unlisted(values, column, cells)):
-        rows = counted(int((cells == len(column.categories)).sum()), "row")
-        yield f"{path}: column {column.name!r} counts as {OTHER!r} in {rows}, which have {listed(unlisted)}"
+    if column.other and (rows := values.cells.rows[cells == len(column.categories)].tolist()):
+        yield f"{path}: column {column.name!r} counts as {OTHER!r} in {counted(len(rows), 'row')}: row {listed(rows)}"
     if column.categories or (not column.codes and np.nanmax(cells, initial=1) > 1):
         return
     found = np.unique(cells[~np.isnan(cells)])

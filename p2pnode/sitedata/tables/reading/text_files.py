@@ -49,8 +49,8 @@ def read_text(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
     )
     notes = []
     if encoding is None and used == "cp1252":
-        words = re.findall(rb"[A-Za-z]{0,12}[\x80-\xff][A-Za-z\x80-\xff]{0,24}", data[:HEAD_BYTES])
-        shown = f", as in {words[0].decode(errors='ignore')!r}" if words else ""
+        letters = sorted(set(re.sub(rb"[\0-\x7f]", b"", data[:HEAD_BYTES]).decode(errors="ignore")))
+        shown = f", with characters such as {''.join(letters[:8])!r}" if letters else ""  # A word may be a name.
         notes.append(f"{path}: not UTF-8, so read as Windows-1252{shown}. If that is wrong, {_NAME_ENCODING}")
     is_cut = starts[-1] == HEAD_BYTES < len(data)
     beyond = f"row {len(head)} ends beyond the first {HEAD_BYTES:,} bytes, which are the limit for a header"

@@ -312,12 +312,16 @@ def test_csv_has_unrounded_figures_and_no_formula(copied, call, tmp_path):
     assert report.make(copied[0], csv=tmp_path / "t.csv")["study_table"] == json.loads(out)["study_table"]
 
 
-@pytest.mark.parametrize(("fitted", "reveals"), [(0, False), (-1, True)])
-def test_table_says_if_its_columns_differ_by_withheld_rows(copied, fitted, reveals):
-    own = report.make(copied[0])["study_table"]["groups"][-1]
-    estimates = {"sites": [own | {"rows": own["rows"] + fitted}]}
-    notes = study.of_testnet(copied[0], [home.path.name for home in copied[2]], estimates)["notes"]
-    assert (study.WITHHELD in notes[0]) == reveals
+@pytest.mark.parametrize("withheld", [0, 1, 47])
+def test_table_has_no_exact_figures_beside_estimates_that_lack_rows(copied, withheld):
+    folder, genesis, homes = copied
+    sites = report.make(folder)["study_table"]["groups"]
+    for at in 0, -1:
+        sites[at] = sites[at] | {"rows": sites[at]["rows"] - withheld}
+    of_testnet = study.of_testnet(folder, [home.path.name for home in homes], {"sites": sites})
+    for table in of_testnet, study.of_site(homes[0], genesis, "node0", {"sites": sites}):
+        assert any(group["source"] == "exact" for group in table["groups"]) == (not withheld)
+        assert table["groups"][0]["left_out"] == 3
 
 
 def test_csv_does_not_overwrite_a_table(copied):
