@@ -25,7 +25,7 @@ OPTIONS = {
     Panel.SITES: "name listen expires renew seal passphrase-file",
     Panel.CONSENT: "terms policy large-start",
     Panel.TABLES: (
-        "time counts exposure model test-table schema columns ignore categories group decimal encoding compare"
+        "time counts exposure model test-table schema columns ignore categories group decimal encoding confirm compare"
     ),
     Panel.DATA: "classes standardize",
     Panel.LINKS: "link-mbit link-delay engine image device",

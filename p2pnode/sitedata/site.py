@@ -167,8 +167,17 @@ class CommonStatistics:
         _record(self._home, self._genesis, statistics=result.hex())
         self.rescale(Scaler.of_result(result))
         self._applied = result
-        for doubt in statistics.doubts(self._names, self._payload, result, self._genesis.f):
+        for doubt in self.doubts():
             self.warn(doubt)
+
+    def doubts(self) -> list[str]:
+        """What the owner should know of the agreed statistics, if there are any yet."""
+        result = _recorded(self._home, self._genesis).statistics
+        return (
+            []
+            if result is None
+            else statistics.doubts(self._names, self._payload, bytes.fromhex(result), self._genesis.f)
+        )
 
 
 def scale(

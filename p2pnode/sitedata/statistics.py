@@ -28,6 +28,7 @@ from p2pnode.aggregation import trimming
 from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
+from p2pnode.sitedata.tables.doubts import Doubt
 from p2pnode.sitedata.wording import listed
 
 Numbers = NDArray[np.float64]
@@ -162,9 +163,13 @@ def doubts(names: Sequence[str], payload: bytes, result: bytes, f: int) -> list[
     unlike = ~few & (usual > 0) & (far | (spread > _WIDER * usual) | ((spread > 0) & (_WIDER * spread < usual)))
     clipped = ~unlike & (np.hypot(mean - agreed["centre"], spread) > SCALED_MAX / _FAR * agreed["scale"])
     faint = ~unlike & (spread > _ROUNDING * np.abs(mean)) & (spread < _FAINT * agreed["scale"])
-    found = [
-        f"column {names[i]!r} is {mean[i]:.4g} ± {spread[i]:.3g} here, but {agreed['mean'][i]:.4g} ± "
-        f"{usual[i]:.3g} at the median site. Remedy: check its unit, and whether a number stands for missing values"
+    found: list[str] = [
+        Doubt.about(
+            names[i],
+            f"column {names[i]!r} is {mean[i]:.4g} ± {spread[i]:.3g} here, but {agreed['mean'][i]:.4g} ± "
+            f"{usual[i]:.3g} at the median site. Remedy: check its unit, and whether a number stands for missing "
+            "values",
+        )
         for i in np.flatnonzero(unlike)[:20].tolist()
     ]
     for columns, text in (

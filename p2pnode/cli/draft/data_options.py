@@ -38,6 +38,9 @@ Decimal = Annotated[
 Encoding = Annotated[
     str | None, typer.Option(help="Encoding of text tables that are not UTF-8, such as cp1251; default: Windows-1252.")
 ]
+Confirm = Annotated[
+    list[str] | None, typer.Option(help="A column that is right, although a note doubts it. Repeat it for each one.")
+]
 Compare = Annotated[
     bool | None, typer.Option(help="Each site also trains alone, to see whether joining helped; default: for tables.")
 ]
@@ -110,6 +113,7 @@ class Data(Layout):
     test_table: Annotated[
         list[Path] | None, typer.Option(help="Test rows, one file for each --table; default: a quarter of its rows.")
     ] = None
+    confirm: Confirm = field(default=None, kw_only=True)
     schema: Annotated[Path | None, typer.Option(help="Data schema, from `p2pnode schema`; default: inferred.")] = None
     classes: Annotated[
         str | None,
@@ -164,7 +168,7 @@ def plan_own_data(data: Data, chosen: Choices, schema: DataSchema | None, spec: 
     """
     refuse_unread_pictures(chosen)
     of_tables = "target", "ignore", "categories", "model", "decimal", "encoding", "group", "test_table", *_OF_OUTCOMES
-    _refuse(data, of_tables, "there is no --table")
+    _refuse(data, (*of_tables, "confirm"), "there is no --table")
     if spec is None:
         _refuse(data, ("schema", "columns", "classes", "standardize"), "it is for tables and your own code")
     own = _own_schema(data, schema or (spec.schema if spec and chosen.privacy is None else None))
@@ -281,6 +285,8 @@ def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[l
         reports.append(report([of_enough_rows(cells) for cells in quantities(table.train, schema)]))
         tables.append(table)
     overview.print_notes()
+    if not private and schema.model == "linear":
+        overview.print_request(data.confirm or ())
     return reports, tables
 
 
@@ -348,6 +354,7 @@ def plan_tables(
             "test_table": test and test.resolve(),
             "decimal": data.decimal,
             "encoding": data.encoding,
+            "confirm": data.confirm or None,
         }
         for path, test in _files(data)
     ]

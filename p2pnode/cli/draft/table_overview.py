@@ -9,6 +9,7 @@ from p2pnode.cli.console import print_status
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import missing_values
+from p2pnode.sitedata.tables.doubts import request, unanswered
 from p2pnode.sitedata.tables.rows import SiteTable
 
 
@@ -20,6 +21,7 @@ class TableOverview:
         self._owners_schema = owners_schema
         self._files: dict[Path, Numbers] = {}
         self._notes: list[str] = []
+        self._of_nodes: list[str] = []
 
     def add(self, table: SiteTable, path: Path, test: Path | None) -> None:
         """Prints the table's line, and keeps its notes."""
@@ -28,6 +30,7 @@ class TableOverview:
         print_status("[bold]table[/]", f"{path}: {counts}; {empty}")
         files = {path: table.train, test: table.test} if test else {path: np.concatenate([table.train, table.test])}
         self._files |= files
+        self._of_nodes += table.notes
         # The notes on the missing values of all files will replace those of each file.
         replaced = {
             note for file, rows in files.items() for note in missing_values.of_training(self._schema, {file: rows})
@@ -38,6 +41,11 @@ class TableOverview:
         of_all = missing_values.of_training(self._schema, self._files, owners_schema=self._owners_schema)
         for note in (*_merged(self._notes, self._files), *of_all):
             print_status("[yellow]note[/]", note)
+
+    def print_request(self, confirmed: Iterable[str]) -> None:
+        """Asks for the answers without which the nodes would keep their tables out of the estimates."""
+        if columns := unanswered(self._of_nodes, confirmed):
+            print_status("[yellow]note[/]", request(columns))
 
 
 def _merged(notes: Iterable[str], paths: Iterable[Path]) -> Iterator[str]:

@@ -15,7 +15,7 @@ from p2pnode.cli import options
 from p2pnode.cli.agreement import Row, forgotten_script, print_joined
 from p2pnode.cli.console import people, print_findings, print_status
 from p2pnode.cli.draft import continuation, scripts
-from p2pnode.cli.draft.data_options import DataPlan, Decimal, Encoding
+from p2pnode.cli.draft.data_options import Confirm, DataPlan, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder
 from p2pnode.cli.found import hosting
 from p2pnode.cli.found.address_notes import of_member
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 Patience = Annotated[float, typer.Option(min=0, help="Seconds to wait for the first answer.")]
 
-_OF_TABLES = ("table", "test_table", "decimal", "encoding")
+_OF_TABLES = ("table", "test_table", "decimal", "encoding", "confirm")
 
 
 @dataclass(frozen=True)
@@ -61,6 +61,7 @@ class JoiningSite:
     task: options.UserCode = None
     data_dir: options.DataDir = None
     rule: Annotated[str | None, typer.Option(help="Your copy of the network's own rule: FILE.py:NAME.")] = None
+    confirm: Confirm = None
 
     def settings(self, home: Home) -> dict[str, object]:
         """The entries of `node.toml` that these options give. A table in the home moves with it."""
@@ -69,6 +70,7 @@ class JoiningSite:
             "test_table": self.test_table and _from_home(self.test_table, home),
             "decimal": self.decimal,
             "encoding": self.encoding,
+            "confirm": self.confirm or None,
             "task": self.task and absolute_reference(self.task),
             "data_dir": self.data_dir and str(self.data_dir.resolve()),
             "rule": self.rule and absolute_reference(self.rule),

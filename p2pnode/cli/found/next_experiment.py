@@ -278,7 +278,7 @@ def _with_own_data(
     )
     if of_tables and not data.table and config.table is not None:
         table, test = (file and [home.path / Path(file).expanduser()] for file in (config.table, config.test_table))
-        data = replace(data, table=table or None, test_table=test or None)
+        data = replace(data, table=table or None, test_table=test or None, confirm=data.confirm or config.confirm)
         data = replace(data, decimal=data.decimal or config.decimal, encoding=data.encoding or config.encoding)
     elif not (of_tables or script) and chosen.data_dir is None and config.data_dir is not None:
         chosen |= {"data_dir": Path(config.data_dir)}

@@ -102,6 +102,7 @@ class Home(_Folder):
     sound_state = _RunFile("sound.state", "The model from before its weights began to grow, until the run succeeds.")
     sound_model = _RunFile("sound.safetensors", "The weights by name from before they exploded, if they did.")
     data = _RunFile("data.json", "The data with which the run began, in short, and the common statistics, JSON.")
+    split = _RunFile("split.json", "Hashes of the rows that the run trains and tests on, JSON.")
     cohort = _RunFile(
         "cohort.json", "A summary of the site's table, and the members' claims about theirs, JSON, for the report."
     )

@@ -54,6 +54,8 @@ class NodeConfig(Settings):
         test_table: a table of test rows; by default a share of `table` is kept for testing.
         decimal: the decimal mark of these tables, point or comma; needed only if a number such as 1.234 fits both.
         encoding: of these tables, such as cp1251, if they are text but not UTF-8; by default Windows-1252.
+        confirm: columns of these tables that are right as they are, although a note doubts them. A table with any
+            other such note counts in no estimates.
         compare: whether the site also trains alone, to see whether joining helped; by default only on a table.
         own_scaling: whether features may be scaled by this site's own statistics, which other sites do not share.
         task: the code of your own task: FILE.py:NAME or MODULE:NAME.
@@ -124,6 +126,7 @@ class NodeConfig(Settings):
     test_table: str | None = None
     decimal: Literal["point", "comma"] | None = None
     encoding: str | None = None
+    confirm: list[str] = Field([])
     compare: bool | None = None
     own_scaling: bool = False
     task: Annotated[str, Field(pattern=r"^.+:[^:]+$")] | None = None

@@ -11,6 +11,7 @@ import numpy as np
 
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables.doubts import Doubt
 from p2pnode.sitedata.tables.schema.missing_codes import codes_in_files, written
 from p2pnode.sitedata.wording import counted, listed
 
@@ -76,9 +77,10 @@ def summary(columns: Sequence[Column], *parts: Numbers) -> str:
 def _codes(column: Column, files: Mapping[Path, Numbers]) -> Iterator[str]:
     for code in codes_in_files([*files.values()]):
         paths = [path for path, cells in files.items() if (cells == code).any()]
-        yield (
+        yield Doubt.about(
+            column.name,
             f"{_joined(paths)}: {written(code)} lies far from the other values of {column.name!r}. If it means no "
-            f'value, empty these cells, or write missing = ["{written(code)}"] in the schema'
+            f'value, empty these cells, or write missing = ["{written(code)}"] in the schema',
         )
 
 

@@ -12,6 +12,7 @@ from p2pnode.config.data_schema import OTHER, Column, DataSchema, name_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import missing_values
+from p2pnode.sitedata.tables.doubts import Doubt
 from p2pnode.sitedata.tables.reading.values import Values
 from p2pnode.sitedata.tables.schema.follow_up import may_be_entry
 from p2pnode.sitedata.tables.schema.identifiers import repeated_patients
@@ -43,7 +44,7 @@ def of_table(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]
         )
     yield from _delayed_entry(values, schema, rows)
     if design := design_note(values, schema, rows):
-        yield f"{values.cells.path}: {design}"
+        yield Doubt.about(design.column, f"{values.cells.path}: {design}")
     if schema.group is None:
         yield from _repeats(values, rows)
 
@@ -57,13 +58,16 @@ def of_column(values: Values, column: Column, cells: Numbers) -> Iterator[str]:
         return
     found = np.unique(cells[~np.isnan(cells)])
     if found.tolist() == [1] and np.isnan(cells).sum() >= _ROWS_MIN:
-        yield f"{path}: column {column.name!r} is 1 or empty. If an empty cell means 0, fill it in"
+        yield Doubt.about(
+            column.name, f"{path}: column {column.name!r} is 1 or empty. If an empty cell means 0, fill it in"
+        )
     if not column.codes or not (new := np.isin(cells, np.setdiff1d(found, column.codes))).any():
         return
     if len(column.codes) == 2 or (new.mean() > 0.1 and not np.isin(column.codes, found).all()):
-        yield (
+        yield Doubt.about(
+            column.name,
             f"{path}: column {column.name!r} has {listed([*map(written, found)])}, but the schema knows the codes "
-            f"{listed([*map(str, column.codes)])}. If they mean the same, recode this file"
+            f"{listed([*map(str, column.codes)])}. If they mean the same, recode this file",
         )
 
 
@@ -107,11 +111,12 @@ def _delayed_entry(values: Values, schema: DataSchema, rows: Numbers) -> Iterato
             ignore = (
                 f". If it is not known at the start, add --ignore {quoted_name(name)}, or remove it from the schema"
             )
-            yield (
+            yield Doubt.about(
+                name,
                 f"{values.cells.path}: column {name!r} stays within the follow-up time {schema.time.name!r}, so it may "
                 "be a time of entry. This Cox model counts each row as at risk from time 0, so delayed entry biases "
                 "its hazard ratios. If it is a time of entry, use the time since entry as --time"
-                + (ignore if key in features else "")
+                + (ignore if key in features else ""),
             )
 
 
@@ -132,7 +137,9 @@ def _repeats(values: Values, rows: Numbers) -> Iterator[str]:
     path, flattering = values.cells.path, "Training and test rows then share patients, which flatters the model"
     for name, column in zip(values.cells.names, values.cells.columns, strict=True):
         if repeated_patients(name, column):
-            yield f'{path}: column {name!r} repeats. {flattering}. Remedy: write group = "{name}" in the schema'
+            yield Doubt.about(
+                name, f'{path}: column {name!r} repeats. {flattering}. Remedy: write group = "{name}" in the schema'
+            )
             return
     sample = np.nan_to_num(rows[:_SAMPLE_MAX, :100], nan=2e38)
     different = np.unique(sample, axis=0)

@@ -25,6 +25,7 @@ from p2pnode.sitedata.site import Counts, SiteData, data_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import schedule
+from p2pnode.sitedata.tables.doubts import Doubt, request, unanswered
 from p2pnode.sitedata.tables.losses import objective
 from p2pnode.sitedata.tables.model import OutputTransform, TableModel, layer_sizes, outputs_by_row
 from p2pnode.sitedata.tables.outcome_scores import scores_of
@@ -114,6 +115,7 @@ class TableTask(SiteTask):
         train_outcome, train_patients: the same as `outcome` and `patients`, of the training rows.
         tests_repeat: as in `SiteTable`.
         sent: which rows count in the sums of Newton's method, if the site sends these without masks.
+        confirmed: the columns about which the owner has answered any doubt.
     """
 
     schema: DataSchema
@@ -123,6 +125,7 @@ class TableTask(SiteTask):
     train_patients: Numbers | None = None
     tests_repeat: bool = False
     sent: SentRows | None = None
+    confirmed: Sequence[str] = ()
 
     @property
     def scaler(self) -> Scaler:
@@ -155,7 +158,10 @@ class TableTask(SiteTask):
     def site_study(self) -> SiteStudy:
         """Returns the site's part in the estimates. Call it after the opening round, which may raise a doubt."""
         assert self.sent is not None
-        return self.sent.site_study(is_in_doubt=False)
+        opening = self.site.opening
+        if columns := unanswered([*self.site.notes, *(opening.doubts() if opening else ())], self.confirmed):
+            self.site.note(request(columns))
+        return self.sent.site_study(is_in_doubt=bool(columns))
 
     def score(self, module: nn.Module) -> Scores:
         """On the site's test rows; errors are in the unit of the target."""
@@ -300,8 +306,12 @@ def _drift(rows: Numbers, schema: DataSchema, training: Training) -> list[str]:
             "Remedy: check their unit; if they are right, ask for a schema with other scales, or without these columns"
         ]
     return [
-        f"most values of {listed(far)} lie far from those that the initial model was trained on. Remedy: check their "
-        "unit; if they are right, let the next run begin without this model"
+        Doubt.about(
+            name,
+            f"most values of {name!r} lie far from those that the initial model was trained on. Remedy: check their "
+            "unit; if they are right, let the next run begin without this model",
+        )
+        for name in far
     ]
 
 
@@ -385,4 +395,5 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
         train_patients=table.train_patients,
         tests_repeat=table.tests_repeat,
         sent=sent,
+        confirmed=config.confirm,
     )

@@ -1,6 +1,6 @@
 """Recognises two study designs that no regression here fits: a table of frequencies, and matched sets.
 
-Each would be fitted as an ordinary cohort, so its owner gets a note. The note changes nothing, and follows from the
+Each would be fitted as an ordinary cohort, so its owner gets a `Doubt`. That follows from the
 rows of one file alone. All columns of the file count, also those that the schema leaves out.
 
 Both designs spread the outcome more evenly than chance does:
@@ -20,6 +20,7 @@ from scipy import special
 from p2pnode.config.data_schema import DataSchema, name_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables.doubts import Doubt
 from p2pnode.sitedata.tables.marks import mixed
 from p2pnode.sitedata.tables.reading.values import Values
 from p2pnode.sitedata.tables.schema.identifiers import names_patients
@@ -47,7 +48,7 @@ _SAMPLE_MAX = 20_000
 """The search for frequencies examines whole combinations with about this many rows in all."""
 
 
-def design_note(values: Values, schema: DataSchema, rows: Numbers) -> str | None:
+def design_note(values: Values, schema: DataSchema, rows: Numbers) -> Doubt | None:
     """Returns a note if a file looks like a table of frequencies or like a matched study, and else None.
 
     Args:
@@ -68,26 +69,28 @@ def design_note(values: Values, schema: DataSchema, rows: Numbers) -> str | None
     return _matching_note(max(sets, key=lambda name: name_key(name) == group), schema) if sets else None
 
 
-def _frequencies_note(count: str) -> str:
-    return (
+def _frequencies_note(count: str) -> Doubt:
+    return Doubt.about(
+        count,
         f"this looks like a table of frequencies: each combination of values has one row, and {count!r} may be its "
         "number of people. The fit has no weights, so it counts each row as one person. Its estimates and intervals "
         "then describe the list of combinations, and not the people. Remedy: repeat each row as often as "
-        f"{count!r} says, remove that column, and draft the network from the new table"
+        f"{count!r} says, remove that column, and draft the network from the new table",
     )
 
 
-def _matching_note(sets: str, schema: DataSchema) -> str:
+def _matching_note(sets: str, schema: DataSchema) -> Doubt:
     harm = (
         "The fit has a term for each set, so its odds ratios lie further from 1 than the conditional ones"
         if any(column.classes and name_key(column.name) == name_key(sets) for column in schema.columns)
         else "The fit compares all cases with all controls, even with --group. Its odds ratios are not the conditional "
         "ones, and usually lie nearer to 1"
     )
-    return (
+    return Doubt.about(
+        sets,
         f"this looks like a matched case-control study: rows that share a value of {sets!r} have exactly one case. "
         f"{harm}. Remedy: use a program with conditional logistic regression, such as R's clogit. Or keep the columns "
-        f"that were matched on, but not {sets!r}, as features, and report the odds ratios as unconditional"
+        f"that were matched on, but not {sets!r}, as features, and report the odds ratios as unconditional",
     )
 
 
