@@ -20,7 +20,7 @@ from p2pnode.sitedata.feature_size import magnitude_of
 from p2pnode.sitedata.names import class_names, class_numbers, column_names, column_order
 from p2pnode.sitedata.site import CommonStatistics, Counts, SiteData, read_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
-from p2pnode.sitedata.spot_check import spot_check
+from p2pnode.sitedata.spot_check import marks_of, spot_check
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.wording import listed
 from p2pnode.training.datasets.batches import Batch, inputs_and_labels, tensors_in
@@ -74,6 +74,7 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
             alike = [one for one in matrices if one.shape[1] == matrices[0].shape[1]]
             checks.require_common_scaling(alike, private=private)
         digest, spots, opening = digest_of(sets["data"]), spot_check(sets["data"]), None
+        marks = partial(marks_of, sets["data"], rows, sets.get("test", sets["data"]))
         if schema.statistics is not None:
             sets, opening = _scaled(sets, rows, columns, home, genesis)
         for what, samples in sets.items():
@@ -89,6 +90,7 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
             )
     free = task.personal is not None and frees_outputs(task.model(seed=0), task.personal)
     site = SiteData(home, genesis, counts, digest + spots, notes, opening, None if free else description)
+    site.marks = marks
     return SiteTask.of(replace(task, train=sets["data"], test=sets.get("test", sets["data"])), site, rows, classes)
 
 

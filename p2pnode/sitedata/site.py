@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+import numpy as np
+from numpy.typing import NDArray
 from pydantic import Field
 
 from p2pnode.config.data_schema import DataSchema
@@ -29,6 +31,9 @@ from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
 
 if TYPE_CHECKING:
     from p2pnode.sitedata.fit_record import ModelOutcome
+
+type Split = tuple[NDArray[np.uint64], NDArray[np.uint64]]
+"""A hash of each training row, and one of each test row."""
 
 DATA = Format("data")
 """Of `data.json`."""
@@ -202,6 +207,7 @@ class SiteData:
         compare: trains alone, and compares with the final model; None if that is not wanted.
         calibration: measures the final model's calibration on the site's test rows; None if its data are no table.
         roc: measures the final model's ROC curves on these rows.
+        marks: returns the hashes of its rows before any scaling, or None if it cannot tell them apart.
         cohort: the summary of its table, which stays in the home; None if its data are no table.
         outcome: how Newton's method has ended, once it has.
     """
@@ -216,13 +222,14 @@ class SiteData:
         opening: CommonStatistics | None = None,
         description: Description | None = None,
     ) -> None:
-        self.home, self.genesis, self.counts, self.opening, self._digest = home, genesis, counts, opening, digest
+        self.home, self.genesis, self.counts, self.opening, self.digest = home, genesis, counts, opening, digest
         self.peers = PeerData(description or Description(), genesis.f)
         self.notes = [*notes, *self._surprises()]
         self.show: Callable[[str], object] = lambda _: None
         self.compare: Callable[[], Comparison | None] | None = None
         self.calibration: Callable[[], tuple[Calibration | None, list[str]]] | None = None
         self.roc: Callable[[], tuple[Roc, ...]] = tuple
+        self.marks: Callable[[], Split | None] = lambda: None
         self.cohort: Cohort | None = None
         self.outcome: ModelOutcome | None = None
         self._log: Log | None = None
@@ -235,7 +242,7 @@ class SiteData:
     @property
     def is_unchanged(self) -> bool:
         """Before `begin`: whether its training data are those of the run's previous start."""
-        return _recorded(self.home, self.genesis).digest == self._digest
+        return _recorded(self.home, self.genesis).digest == self.digest
 
     @contextmanager
     def scaled_as(self, *sites: SiteData) -> Iterator[None]:
@@ -258,8 +265,8 @@ class SiteData:
             self.warn(log, note)
         if self.opening is not None:
             self.opening.warn = partial(self.warn, log)
-        if self._digest:
-            _record(self.home, self.genesis, samples=self.counts.has, digest=self._digest)
+        if self.digest:
+            _record(self.home, self.genesis, samples=self.counts.has, digest=self.digest)
         if self.cohort is not None:
             record_own(self.home, self.genesis, self.cohort)
 
@@ -304,11 +311,10 @@ class SiteData:
 
     def _surprises(self) -> list[str]:
         found, before = [], _recorded(self.home, self.genesis)
-        if not self._digest.startswith(before.digest):  # earlier releases wrote only its first part
+        if not self.digest.startswith(before.digest):  # earlier releases wrote only its first part
             found.append(
                 f"the data have changed since this node last ran: {before.samples:,} samples then, {self.counts.has:,} "
-                "now. It goes on with the new ones. If the script split them anew, the model has trained on some of "
-                "its tests. Remedy: if that is a mistake, restore them, and seed the split"
+                "now. Remedy: if that is a mistake, restore them"
             )
         average = self.genesis.training.average_samples
         if average is not None and self.counts.trains_on > average * len(self.genesis.members):

@@ -1,20 +1,117 @@
-"""Recognizes a data set that is read on demand, so that a restarted node notices another split of the same size."""
+"""Recognizes a site's data at a restart, so that a run never scores on rows which it has trained on.
 
+A row of a table or of tensors is known by its mark, a hash of its values. An edited row has a new mark. So once a
+training row is gone, any new test row may be that row. A data set that is read on demand gets only a spot check.
+"""
+
+import base64
+import json
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Annotated, Any
 
 import blake3
 import numpy as np
 import torch
+from numpy.typing import NDArray
+from pydantic import AfterValidator
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
+from p2pnode.config.settings import Settings, check
+from p2pnode.config.site.home import Home
+from p2pnode.errors import ConfigError
+from p2pnode.legacy.formats import Format
+from p2pnode.sitedata.site import Split
+from p2pnode.system.files import exists, replace_file, write_all
+from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
+from p2pnode.system.user_text import quoted
+from p2pnode.training.datasets.batches import tensors_in
 from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.datasets.shared_samples import indices_of
 
+SPLIT = Format("split")
+"""Of `split.json`."""
+
+_MARKS_MAX = 2**23
+"""The most marks of one start: 90 MB."""
+
 _SAMPLES = 12
+
+
+def _packed(marks: NDArray[np.uint64]) -> str:
+    return base64.b64encode(np.unique(marks).astype("<u8").tobytes()).decode()
+
+
+def _unpacked(text: str) -> NDArray[np.uint64]:
+    return np.frombuffer(base64.b64decode(text, validate=True), "<u8")
+
+
+def _require_packed(text: str) -> str:
+    _unpacked(text)
+    return text
+
+
+class _RunRows(Settings):
+    """The content of `split.json`. `samples` and `digest` are of the training data, and the marks are in base64."""
+
+    network: str
+    samples: int
+    digest: str
+    trained: Annotated[str, AfterValidator(_require_packed)] = ""
+    tested: Annotated[str, AfterValidator(_require_packed)] = ""
+
+
+def marks_of(train: Samples, rows: Tensor, test: Samples) -> Split | None:
+    """Returns the marks of these training rows and of the test rows, or None unless the data are dense tensors."""
+
+    def marks(samples: Samples) -> NDArray[np.uint64]:
+        flat = (one.detach().cpu().contiguous().flatten() for one in tensors_in(samples.tensors))
+        parts = [one.view(torch.uint8).numpy().reshape(len(samples), -1) for one in flat if one.numel()]
+        digests = (blake3.blake3(b"".join(row)).digest(8) for row in zip(*parts, strict=True))
+        return np.frombuffer(b"".join(digests), "<u8")
+
+    trained, tested = marks(train), marks(test)
+    return (trained[rows.numpy()], tested) if len(trained) and len(tested) else None
+
+
+def keep_split(home: Home, network: str, samples: int, digest: str, split: Split | None, *, has_trained: bool) -> None:
+    """Remembers the rows with which a run starts, unless it may have trained on its test rows. New rows may be added.
+
+    Data without marks count as split anew if they differ, although they have as many samples as before.
+
+    Args:
+        network: the hash with which the run began.
+        samples, digest: of the training data.
+        has_trained: whether the node has taken part in a step of this run.
+
+    Raises:
+        ConfigError: if training rows are gone, and other test rows have appeared.
+    """
+    now, before, remedy = _RunRows(network=network, samples=samples, digest=digest), None, "delete it"
+    if has_trained and exists(home.split):
+        values = read_json(home.split, RESULTS_BYTES_MAX, "make it readable", remedy)
+        before = check(_RunRows, SPLIT.content(values, home.split), home.split, remedy)
+    before = before if before is not None and before.network == network else None
+    is_split_anew = before is not None and before.samples == samples and before.digest != digest
+    if split is not None and sum(map(len, split)) <= _MARKS_MAX:
+        trains, tests = split
+        trained, tested = _unpacked((before or now).trained), _unpacked((before or now).tested)
+        has_new_tests = not np.isin(tests, np.append(tested, trains)).all()
+        is_split_anew = has_new_tests and not np.isin(trained, trains).all()
+        marks = {"trained": _packed(np.append(trained, trains)), "tested": _packed(tests)}
+        now = now.model_copy(update=marks)
+    if is_split_anew:
+        raise ConfigError(
+            "data: rows that this run has trained on are gone or changed, and may now be test rows",
+            remedy="restore the data, and seed any random split; or begin the next run. If you are sure that the model "
+            f"has seen no test row, delete {quoted(home.split)}",
+            code="data.split-changed",
+        )
+    if now != before:
+        text = json.dumps({"version": SPLIT.version, **now.model_dump()}) + "\n"
+        replace_file(home.split, lambda fd: write_all(fd, text.encode()))
 
 
 def spot_check(samples: Samples, rows: Tensor | None = None, *, reads: bool = True) -> str:

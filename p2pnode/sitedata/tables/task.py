@@ -21,19 +21,20 @@ from p2pnode.sitedata.evaluation import measures
 from p2pnode.sitedata.evaluation.baseline import train_alone
 from p2pnode.sitedata.evaluation.comparison import Coefficient, Comparison, Models, Scores, compare_scores
 from p2pnode.sitedata.privacy_record import protected_group, read_privacy
-from p2pnode.sitedata.site import Counts, SiteData, data_metadata, scale
+from p2pnode.sitedata.site import Counts, SiteData, Split, data_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import schedule
 from p2pnode.sitedata.tables.doubts import Doubt, request, unanswered
 from p2pnode.sitedata.tables.losses import objective
+from p2pnode.sitedata.tables.marks import told_apart
 from p2pnode.sitedata.tables.model import OutputTransform, TableModel, layer_sizes, outputs_by_row
 from p2pnode.sitedata.tables.outcome_scores import scores_of
 from p2pnode.sitedata.tables.outcomes import STRATA
 from p2pnode.sitedata.tables.regression.model_fit import fit_in_one_place
 from p2pnode.sitedata.tables.regression.site_model import SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
-from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of
+from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of, value_hashes
 from p2pnode.sitedata.tables.sent_rows import SentRows
 from p2pnode.sitedata.wording import listed, outcome_names
 from p2pnode.training.datasets.samples import Samples
@@ -315,6 +316,10 @@ def _drift(rows: Numbers, schema: DataSchema, training: Training) -> list[str]:
     ]
 
 
+def _marks(schema: DataSchema, train: Numbers, test: Numbers) -> Split:
+    return told_apart(value_hashes(train, schema)), told_apart(value_hashes(test, schema))
+
+
 def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     """Read and check the table of a home.
 
@@ -368,6 +373,7 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     if sent is not None and genesis.left_out is None:
         notes += sent.notes(has_estimates=genesis.has_estimates)
     site = SiteData(home, genesis, Counts(table.samples, len(table.train), len(table.test)), digest, notes, opening)
+    site.marks = partial(_marks, schema, whole.train, whole.test)
     if table.tests_are_copies:
         site.cohort = summarize(schema, whole.train, whole.test[:0], table.samples // 2)
     else:

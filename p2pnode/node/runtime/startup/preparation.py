@@ -25,6 +25,7 @@ from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.task_setup import build_trainer, site_task
 from p2pnode.sitedata.site import SiteData
 from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.sitedata.spot_check import keep_split
 from p2pnode.storage.homes.run_changes import keep_inputs
 from p2pnode.training.devices import resolve_devices, stay_on, wait_for
 from p2pnode.training.extra_round import ExtraRound, joined
@@ -144,6 +145,10 @@ def prepare_learner(
         prepared = worker_thread.submit(build).result()
     keep_inputs(home, genesis)
     if prepared.site is not None:
+        if digest := prepared.site.digest:  # Built-in data have none, and never change.
+            network, samples = genesis.first_network.hex(), prepared.site.counts.trains_on
+            has_trained = bool(genesis.first_step or used_steps.get(genesis.network))
+            keep_split(home, network, samples, digest, prepared.site.marks(), has_trained=has_trained)
         prepared.site.begin(log)
     return prepared
 

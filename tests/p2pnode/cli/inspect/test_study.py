@@ -361,6 +361,9 @@ def test_finished_run_keeps_its_table_when_the_rows_change_and_another_run_begin
     folder, genesis, homes = copied
     home, before = homes[0], groups_of(homes[0], genesis)
     rows_of(0, seed=1).to_csv(home.path / "rows.csv", index=False)
+    with raises("data.split-changed", match="split.json"):
+        make(home)
+    home.split.unlink()
     make(home)
     following = Genesis.model_validate(genesis.model_dump() | {"seed": 1})
     run_changes.replace_genesis(home, following, None)
