@@ -215,6 +215,11 @@ def _export_run(home: Home, out: Path, source: str | None, *, folder: bool, comp
         _add_certificate(result, home, genesis, out)
     if _certificate(home, genesis) is None and _has_trained_statistics(out, home.start):
         result["local_statistics"] = True
+    if genesis.training.is_of_tables and not folder:
+        from p2pnode.sitedata.tables import own_intercept  # It loads Arrow.
+
+        if (intercept := own_intercept.copy(home.intercept, out)) is not None:
+            result["intercept"] = str(intercept)
     record = None if result["step"] is None else contributions_in(home, genesis, result["step"])
     return {**result, **export_contributions(record, out)}
 

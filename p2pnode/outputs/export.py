@@ -121,6 +121,8 @@ class ExportJson(ModelJson, RecordedJson):
     """The path of the certificate, if the model has one."""
     uncovered: NotRequired[list[str]]
     """With a certificate, the weights of which every site has its own."""
+    intercept: NotRequired[str]
+    """The path of the site's own intercept, if a table's model is off there on average. `predict` applies it."""
     uncertified: NotRequired[str]
     """Why a model lacks the certificate that its network signs."""
     set: NotRequired[ExportedSetJson]

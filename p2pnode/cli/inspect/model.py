@@ -105,6 +105,8 @@ def export(
         )
     if "certificate" in result:
         text += f"\nsigned   {result['certificate']}: keep it beside the weights" + _uncovered(result["uncovered"])
+    if "intercept" in result:
+        text += f"\nlocal    {result['intercept']}: fits `predict` to this site's patients, so do not pass it on"
     if "uncertified" in result:
         text += f"\nunsigned {result['uncertified']}"
     text += _local_statistics(result)

@@ -75,7 +75,7 @@ def predict(
       p2pnode predict model.safetensors new.csv --keep id --out predictions.xlsx
     """
     from p2pnode.export.set_files import models_beside
-    from p2pnode.sitedata.tables import predictions
+    from p2pnode.sitedata.tables import own_intercept, predictions
     from p2pnode.sitedata.tables.model import TableModel
 
     loaded = TableModel.load(model)
@@ -84,6 +84,10 @@ def predict(
         loaded, note = predictions.calibrated(loaded, calibrate, decimal, encoding)
         others = others and others.calibrated(calibrate, decimal, encoding)
         print_status("[yellow]note[/]", note)
+    elif others is None and (own := own_intercept.read(file := own_intercept.beside(model), loaded)) is not None:
+        loaded = own_intercept.shifted(loaded, own.shift)
+        note = f"{file} fits these predictions to the patients of {own.site}. For other patients, remove that file"
+        print_status("[yellow]note[/]", f"{note}, or use --calibrate")
     rounded = not as_json or out is not None
     kept, add = names(keep) if keep else (), None if others is None else others.addition
     found = predictions.predict(loaded, table, kept, decimal, encoding, rounded=rounded, add=add)

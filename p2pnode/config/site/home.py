@@ -107,6 +107,7 @@ class Home(_Folder):
         "cohort.json", "A summary of the site's table, and the members' claims about theirs, JSON, for the report."
     )
     fit = _RunFile("fit.json", "Whether Newton's method has converged, and the study's estimates, JSON.")
+    intercept = _RunFile("intercept.json", "The site's own intercept, if a table's model is off here on average, JSON.")
     alone = _RunFile("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
     sample_scores = _RunFile("scores.safetensors", "In a set, the model's score on each of the site's test samples.")
     description = _RunFile("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")

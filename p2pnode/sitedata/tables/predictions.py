@@ -3,7 +3,7 @@
 import csv
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 from typing import Any, TextIO
@@ -15,7 +15,7 @@ from p2pnode.config.data_schema import tidy
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.sitedata.evaluation.comparison import Scores, format_of
 from p2pnode.sitedata.statistics import Numbers
-from p2pnode.sitedata.tables import missing_values, outcomes, site_notes
+from p2pnode.sitedata.tables import missing_values, outcomes, own_intercept, site_notes
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.outcome_scores import scores_of
 from p2pnode.sitedata.tables.reading.cells import INPUTS_MAX
@@ -26,8 +26,6 @@ from p2pnode.sitedata.wording import counted
 from p2pnode.system.overwriting import head, require_replaceable
 
 _SHEET_ROWS_MAX = 2**20 - 1
-_CALIBRATION_ROWS_MIN = 5
-_SCALINGS_MAX = 2000
 _GUESSES = {
     "accuracy": "the commonest class has",
     "mean absolute error": "of the median:",
@@ -239,34 +237,26 @@ def calibrated(
     values, target = open_table(path, model.schema, decimal, encoding), target_of(model.schema)
     scores, is_count = _scores(model, values, model.predict(_rows(model, values))), model.schema.loss == "poisson"
     truth = np.empty(0) if scores is None or scores.truth is None else scores.truth
-    if target.classes:
-        counts = np.bincount(truth.astype(int), minlength=len(target.classes))
-        what = f"the class {target.classes[counts.argmin()]!r}"
-    else:
-        counts = np.array([np.count_nonzero(truth) if is_count else len(truth)])
-        what = f"a {target.name!r}" + " above 0" * is_count
-    if scores is None or (outputs := scores.outputs) is None or counts.min() < _CALIBRATION_ROWS_MIN:
+    counts = own_intercept.informative_rows(model, truth)
+    what = (
+        f"the class {target.classes[counts.argmin()]!r}"
+        if target.classes
+        else f"a {target.name!r}" + " above 0" * is_count
+    )
+    if scores is None or (outputs := scores.outputs) is None or counts.min() < own_intercept.ROWS_MIN:
         raise ConfigError(
             f"--calibrate {path}: {counted(int(counts.min()), 'row')} with {what}",
-            remedy=f"name a table with at least {_CALIBRATION_ROWS_MIN}",
+            remedy=f"name a table with at least {own_intercept.ROWS_MIN}",
             code="predict.too-few-calibration-rows",
         )
     if target.classes:
-        factors, outputs = np.ones(len(counts)), outputs.clip(min=1e-30)
-        for _ in range(_SCALINGS_MAX):  # iterative scaling
-            factors *= (change := counts / (factors * (outputs.T @ (1 / (outputs @ factors)))))
-            if np.abs(change - 1).max() < 1e-6:
-                break
-        shift = np.log(factors)
         moved = (
             f"the mean risk of {target.classes[-1]!r} from {outputs[:, -1].mean():.1%} to {counts[-1] / len(truth):.1%}"
         )
     else:
-        difference = (truth.mean() - outputs.mean()) / model.scaler.scale[-1]
-        shift = np.array([np.log(truth.mean() / outputs.mean()) if is_count else difference])
         moved = f"the mean prediction from {outputs.mean():.4g} to {truth.mean():.4g}"
-    *hidden, (weight, bias) = model.layers
-    return replace(model, layers=[*hidden, (weight, bias + shift)]), f"calibrating on {path} moved {moved} there"
+    shift = own_intercept.shift_for(model, outputs, truth)
+    return own_intercept.shifted(model, shift), f"calibrating on {path} moved {moved} there"
 
 
 def _doubts(model: TableModel, values: Values, rows: Numbers) -> Iterator[str]:

@@ -24,7 +24,7 @@ from p2pnode.sitedata.privacy_record import protected_group, read_privacy
 from p2pnode.sitedata.site import Counts, SiteData, Split, data_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import Numbers, Scaler
-from p2pnode.sitedata.tables import schedule
+from p2pnode.sitedata.tables import own_intercept, schedule
 from p2pnode.sitedata.tables.doubts import Doubt, request, unanswered
 from p2pnode.sitedata.tables.losses import objective
 from p2pnode.sitedata.tables.marks import told_apart
@@ -50,6 +50,11 @@ _COEFFICIENTS_MAX = 20_000
 """In a result. `p2pnode coefficients` prints any number."""
 
 _ROWS_AT_ONCE = 8192
+
+_OWN_INTERCEPT = (
+    "the common model is too high or too low on average here, so this site's calibration and its `p2pnode predict` use "
+    "an intercept that is fitted to its training rows"
+)
 
 _FAR = 3.0
 """Scales from the centre."""
@@ -127,6 +132,7 @@ class TableTask(SiteTask):
     tests_repeat: bool = False
     sent: SentRows | None = None
     confirmed: Sequence[str] = ()
+    site_name: str = ""
 
     @property
     def scaler(self) -> Scaler:
@@ -243,7 +249,7 @@ class TableTask(SiteTask):
             weights.write(self.site.home.alone, module, {"task": self.name, **data_metadata(self.schema, self.scaler)})
             alone = self.score(module)
         comparison = compare_scores(alone, scores, self.classes)
-        calibration = scores.calibration(self.outcomes)
+        calibration, doubts = self.calibration(joined)
         # The other kind must beat both: a site's own model may be better only because it is the site's own.
         models = None if other is None else self.models(min(alone, scores, key=lambda one: one.error.value), other)
         return replace(
@@ -252,7 +258,7 @@ class TableTask(SiteTask):
             calibration=calibration,
             coefficients=self.coefficients(joined),
             models=models,
-            advice=(*self.doubts(calibration), *(models.advice(self.schema.model, "at this site") if models else ())),
+            advice=(*doubts, *(models.advice(self.schema.model, "at this site") if models else ())),
         )
 
     def models(self, used: Scores, other: Scores) -> Models | None:
@@ -267,12 +273,51 @@ class TableTask(SiteTask):
         return tuple(TableModel(self.schema, self.scaler, layers, self.site.outcome).coefficients())
 
     def calibration(self, joined: nn.Module) -> tuple[measures.Calibration | None, list[str]]:
-        """As `SiteTask.calibration`. A model that has diverged has none."""
+        """As `SiteTask.calibration`. A model that has diverged has none.
+
+        It is that of the site's export, so it includes the site's own intercept. The home keeps that.
+        """
         outputs = self._predictions(joined)
         if not np.isfinite(outputs).all():
             return None, []
+        model, notes = TableModel(self.schema, self.scaler, _layers_of(joined)), []
+        if (shift := self._own_shift(joined, model)) is not None:
+            own = own_intercept.OwnIntercept(
+                site=self.site_name, model=own_intercept.digest_of(model), shift=shift.tolist()
+            )
+            own.save(self.site.home.intercept)
+            inputs = self.test.take(torch.arange(len(self.test), device="cpu"))[0]
+            outputs = model.transform.apply(
+                outputs_by_row(own_intercept.shifted(model, shift).layers, inputs.cpu().numpy())
+            )
+            notes.append(_OWN_INTERCEPT)
         calibration = scores_of(self.schema, outputs, self.outcome, self.patients).calibration(self.outcomes)
-        return calibration, self.doubts(calibration)
+        return calibration, [*notes, *self.doubts(calibration)]
+
+    def _own_shift(self, joined: nn.Module, model: TableModel) -> Numbers | None:
+        """Returns what the site adds to the intercept, if the defended model is clearly off on its training rows.
+
+        No noise would cover that number. And in a set, it would carry an attacker's effect into the clean model.
+        """
+        genesis = self.site.genesis
+        if not genesis.f or genesis.training.privacy is not None or genesis.leave_one_out or genesis.left_out:
+            return None
+        scores = self.row_scores(joined, train=True, test=False)
+        if (
+            self.schema.loss == "cox"
+            or scores.outputs is None
+            or scores.truth is None
+            or not np.isfinite(scores.outputs).all()
+        ):
+            return None
+        calibration = scores.calibration(self.outcomes)
+        if (
+            not (calibration and calibration.biased)
+            or own_intercept.informative_rows(model, scores.truth).min() < own_intercept.ROWS_MIN
+        ):
+            return None
+        shift = own_intercept.shift_for(model, scores.outputs, scores.truth)
+        return shift if np.isfinite(shift).all() else None
 
     def doubts(self, calibration: measures.Calibration | None) -> list[str]:
         """Advice if the predictions are too high or too low on average."""
@@ -402,4 +447,5 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
         tests_repeat=table.tests_repeat,
         sent=sent,
         confirmed=config.confirm,
+        site_name=config.name,
     )

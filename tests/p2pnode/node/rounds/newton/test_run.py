@@ -1,6 +1,7 @@
 """Real nodes fit a table's linear model by Newton's method, and sign the study's estimates."""
 
 import asyncio
+import io
 import json
 import shutil
 
@@ -170,7 +171,7 @@ def test_model_keeps_the_sign_that_one_site_reverses_and_says_so_until_f_becomes
             file := tmp_path / f"{site}.csv", index=False
         )
         tables.append(f"--table={file}")
-    options = "--target=pain", "--no-compare", "--f=1", "--steps=32"
+    options = "--target=pain", "--no-compare", "--f=1", "--steps=32", "--confirm=dose", "--confirm=pain"
     assert call("init", tmp_path / "net", *places("abcde"), *tables, *options)[0] == 0
     homes = homes_in(tmp_path / "net", "abcde")
     assert any("keeps the sites' sign" in note for note in train(homes)[0].data_notes)
@@ -183,6 +184,66 @@ def test_model_keeps_the_sign_that_one_site_reverses_and_says_so_until_f_becomes
     train(homes)
     model = TableModel.load(homes[0].model)
     assert (model.outcome.converged, model.outcome.held, model.coefficients()[1].value < -0.5) == (True, [], True)
+
+
+def trained_on(call, folder, frames, *options):
+    """Runs a network of these tables. Returns its homes, its results, and what `init` has told the owner."""
+    names = "abcde"[: len(frames)]
+    for name, frame in zip(names, frames, strict=True):
+        frame.to_csv(folder / f"{name}.csv", index=False)
+    tables = [f"--table={folder}/{name}.csv" for name in names]
+    code, _, err = call("init", folder / "net", *places(names), *tables, "--target=ill", "--no-compare", *options)
+    assert code == 0, err
+    homes = homes_in(folder / "net", names)
+    return homes, train(homes), " ".join(err.split())
+
+
+def test_large_site_predicts_its_own_rate_although_the_defence_caps_it(call, tmp_path):
+    random, frames = np.random.default_rng(0), []
+    for rows, level in (6000, -3.4), *[(150, -0.4)] * 4:
+        age = random.normal(60, 10, rows).round()
+        frames.append(pd.DataFrame({"age": age, "ill": 1 * (level + 0.06 * (age - 60) > random.logistic(size=rows))}))
+    homes, results, _ = trained_on(call, tmp_path, frames, "--f=1", "--steps=14")
+    mean, model = results[0].calibration.overall, tmp_path / "m.safetensors"
+    assert mean.predicted == pytest.approx(mean.observed, abs=0.015)
+
+    def mean_risk():
+        return pd.read_csv(io.StringIO(call("predict", model, tmp_path / "a.csv")[1]))["probability of 1"].mean()
+
+    assert "do not pass it on" in " ".join(call("export", homes[0].path, model)[1].split())
+    assert mean_risk() == pytest.approx(frames[0].ill.mean(), abs=0.005)
+    assert call("verify-model", model, f"--genesis={homes[0].genesis}")[0] == 0
+    call("export", homes[1].path, model)
+    assert mean_risk() > 0.25
+
+
+def test_doubted_tables_count_in_no_estimate_until_their_owners_confirm_them(call, tmp_path):
+    """The first site has a code for missing weights, and the last one weighs in grams."""
+    frames = [patients(1).drop(columns=["waist", "drug"]).assign(ill=np.arange(300) % 2) for _ in range(3)]
+    frames[0].loc[:30, "weight"] = 0
+    frames[2]["weight"] *= 1000
+    homes, results, told = trained_on(call, tmp_path, frames, "--steps=8")
+    assert "--confirm weight" in told
+    assert ['confirm = ["weight"]' in str(one.data_notes) for one in results] == [True, False, True]
+    found = read_estimates(homes[0])
+    assert [(site["rows"], site["in_doubt"]) for site in found["sites"]] == [(0, 300), (300, 0), (0, 300), (300, 600)]
+    assert "lack 600 rows that look unfit" in found["notes"][0]
+
+    homes[0].config.write_text('confirm = ["Weight"]\n' + homes[0].config.read_text())
+    change(homes, steps=18)
+    train(homes)
+    assert read_estimates(homes[0])["fits"][0]["sites"] == ["a", "b"]
+
+
+def test_table_of_frequencies_gets_no_estimate(call, tmp_path):
+    random = np.random.default_rng(0)
+    cells = pd.MultiIndex.from_product([range(40, 70), (0, 1), (0, 1)], names=["age", "smokes", "ill"]).to_frame()
+    frames = [cells.assign(count=random.integers(20, 300, len(cells))) for _ in range(2)]
+    homes, _, told = trained_on(call, tmp_path, frames, "--steps=6")
+    assert ("--confirm count" in told, {term["estimate"] for term in read_estimates(homes[0])["terms"]}) == (
+        True,
+        {None},
+    )
 
 
 @pytest.mark.parametrize("option", ["--lr=0.5", "--keep-best", "--average-samples=0", "--recipe=trimmed"])
