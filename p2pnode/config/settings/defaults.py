@@ -83,18 +83,10 @@ def takes_newton(c: Choices, tell: Tell) -> bool:
 
 
 def note_weights_of_newton(c: Choices, tell: Tell) -> None:
-    """Says if the defence, or a chosen rule, keeps Newton's method from counting the sites by their rows."""
-    rows, f = c.facts.rows, c.facts.f
-    if not f and c.rule is not None and ("clip" in c.rule or rules.find(c.rule).name.endswith("median")):
+    """Says if a chosen rule keeps Newton's method from counting the sites by their rows."""
+    if not c.facts.f and c.rule is not None and ("clip" in c.rule or rules.find(c.rule).name.endswith("median")):
         text = f"{c.rule} is no plain mean, also with f = 0, so the model's coefficients may miss the estimate"
         tell(Finding("default.unweighted", "note", text, "leave --rule out"))
-    if f and rows and max(rows) > _UNEQUAL * min(rows):
-        limit = "no site outweighs the median site under masks" if c.secure_aggregation else "large sites are capped"
-        text = (
-            f"the sites train on {min(rows):,} to {max(rows):,} rows, but with f = {f} {limit}. So predictions may "
-            "lean towards small sites"
-        )
-        tell(Finding("default.unweighted", "note", text, _CALIBRATE))
 
 
 def steps(c: Choices, tell: Tell) -> int | None:

@@ -180,19 +180,19 @@ def _of_matrices(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[
     yield (
         "matrices",
         "An information matrix shows the number of rows, and the means and cross tables of the columns. That of the "
-        f"model blurs the rows of each category, or pair of categories, with fewer than {least} patients. Its gradient "
-        "does not. `cell_patients_min` in node.toml sets this limit, and `refuse_matrices = true` refuses such "
-        "networks.",
+        f"model blurs the rows of each category, or pair of categories, with fewer than {least} patients. The model "
+        "lacks the rows of such a single category. `cell_patients_min` in node.toml sets this limit, and "
+        "`refuse_matrices = true` refuses such networks.",
     )
     if genesis.f:
         yield "own effects", "Each effect that this site's training rows show clearly by themselves, with its size."
     if genesis.has_estimates:
         yield (
             "estimates",
-            "The same sums over all rows of this site, with its test rows, for the pooled fit and for the fit without "
+            "The same sums over this site's complete training and test rows, for the pooled fit and for the fit without "
             "each other site. For standard errors, also sums of squared residuals, or of the outer products of scores. "
-            "Besides, the numbers of rows, patients and withheld rows, and for each column the mean, the standard "
-            "deviation, the empty cells and the rows in each category, also of the outcome and its time. They lack the "
+            "Besides, the numbers of rows, patients and omitted rows, and for each column the mean, the standard "
+            "deviation and the rows in each category, also of the outcome and its time. They lack the "
             f"rows of cells with fewer than {least} patients, and all rows if there are fewer than {ROWS_PER_TERM} for "
             "each coefficient. Members can compute this site's own estimates from them. The outer products can reveal "
             "a patient who has the only event in a category.",

@@ -45,11 +45,13 @@ def test_capped_site_is_warned_once_and_each_site_has_its_calibration(call, tmp_
     assert "weights are capped" in logs[0].of("weight capped")[0]["reason"]
     assert all(result.comparison is None and result.calibration is not None for result in results)
     mean = json.loads(homes[0].result.read_text())["calibration"]["overall"]
-    assert mean["observed"] < 0.1 < 0.25 < mean["predicted"]
+    assert max(mean["observed"], mean["predicted"]) < 0.1, "the site has its own intercept"
     assert logs[0].of("calibration")[0]["predicted"] == mean["predicted"]
     lines = unequal_sites.calibration_lines([asdict(result) for result in results])
-    assert lines[1].endswith(f"a {mean['predicted']:.1%} predicted, {mean['observed']:.1%} observed: too high")
-    assert "--calibrate" in lines[5]
+    assert lines[1].endswith(f"a {mean['predicted']:.1%} predicted, {mean['observed']:.1%} observed")
+    off = asdict(results[0].calibration) | {"biased": True, "overall": {"predicted": 0.4, "observed": 0.04}}
+    _, line, remedy = unequal_sites.calibration_lines([{"name": "a", "calibration": off}])
+    assert (line.endswith("too high"), "--calibrate" in remedy) == (True, True)
     assert_quoted("docs/train/unequal-sites.md", "calibration", "\n".join(lines), r"node\d")
 
 

@@ -256,19 +256,6 @@ def test_option_of_gradient_descent_is_obeyed_and_the_owner_is_told_its_price(in
     assert "conflict.newton" in init(option, "--newton", folder="other", expected=2)[1]
 
 
-@pytest.mark.parametrize("option", ["--seed=1", "--average-samples=400"])
-def test_owner_of_unequal_tables_is_told_that_the_defence_caps_the_large_one(call, tmp_path, option):
-    tables = []
-    for site in range(len(SIZES)):
-        patients(site).to_csv(file := tmp_path / f"{site}.csv", index=False)
-        tables.append(f"--table={file}")
-    for f in (0, 1):
-        told = call("init", tmp_path / f"{f}", *places("abcd"), *tables, tables[0], "--target=ill", f"--f={f}", option)[
-            2
-        ]
-        assert ("default.unweighted" in told) == bool(f)
-
-
 def test_private_network_keeps_its_schedule_and_has_no_estimates(init):
     homes, _ = init("--privacy=3")
     assert not Genesis.load(homes[0].genesis).training.newton
