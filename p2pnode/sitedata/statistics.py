@@ -28,8 +28,7 @@ from p2pnode.aggregation import trimming
 from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
-from p2pnode.sitedata.tables.doubts import Doubt
-from p2pnode.sitedata.wording import listed
+from p2pnode.sitedata.wording import Doubt, listed
 
 Numbers = NDArray[np.float64]
 

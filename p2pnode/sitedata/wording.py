@@ -1,10 +1,24 @@
 """Lists, counts and names in messages."""
 
 from collections.abc import Sequence
+from typing import Self
 
 from p2pnode.config.data_schema import Column
 
 _SHOWN_MAX = 8
+
+
+class Doubt(str):
+    """A note that a `column` may not mean what the regression takes it to mean, which would make estimates wrong."""
+
+    __slots__ = ("column",)
+    column: str
+
+    @classmethod
+    def about(cls, column: str, note: str) -> Self:
+        doubt = cls(note)
+        doubt.column = column
+        return doubt
 
 
 def listed(items: Sequence[object]) -> str:

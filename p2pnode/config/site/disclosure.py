@@ -189,7 +189,7 @@ def _of_matrices(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[
     if genesis.has_estimates:
         yield (
             "estimates",
-            "The same sums over this site's complete training and test rows, for the pooled fit and for the fit without "
+            "The same sums over this site's complete training and test rows, for the pooled fit and the fit without "
             "each other site. For standard errors, also sums of squared residuals, or of the outer products of scores. "
             "Besides, the numbers of rows, patients and omitted rows, and for each column the mean, the standard "
             "deviation and the rows in each category, also of the outcome and its time. They lack the "

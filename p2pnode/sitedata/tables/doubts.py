@@ -4,25 +4,11 @@ The owner either corrects the table or the schema, so that the doubt is gone, or
 """
 
 import json
-import shlex
 from collections.abc import Iterable
-from typing import Self
 
 from p2pnode.config.data_schema import name_key
-from p2pnode.sitedata.wording import listed
-
-
-class Doubt(str):
-    """A note that a `column` may not mean what the regression takes it to mean, which would make estimates wrong."""
-
-    __slots__ = ("column",)
-    column: str
-
-    @classmethod
-    def about(cls, column: str, note: str) -> Self:
-        doubt = cls(note)
-        doubt.column = column
-        return doubt
+from p2pnode.sitedata.wording import Doubt, listed
+from p2pnode.system.user_text import quoted
 
 
 def unanswered(notes: Iterable[str], confirmed: Iterable[str]) -> list[str]:
@@ -33,7 +19,7 @@ def unanswered(notes: Iterable[str], confirmed: Iterable[str]) -> list[str]:
 
 def request(columns: list[str]) -> str:
     """Returns the note that asks the owner for an answer."""
-    options = shlex.join(word for column in columns for word in ("--confirm", column))
+    options = " ".join(f"--confirm {quoted(column)}" for column in columns)
     return (
         f"no row of a table counts in the estimates until its owner answers the notes on {listed(columns)}. Remedy: "
         f"follow these notes. If the values are right as they are, found or join the network with {options}, or write "

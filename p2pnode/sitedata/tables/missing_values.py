@@ -11,9 +11,8 @@ import numpy as np
 
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.sitedata.statistics import Numbers
-from p2pnode.sitedata.tables.doubts import Doubt
 from p2pnode.sitedata.tables.schema.missing_codes import codes_in_files, written
-from p2pnode.sitedata.wording import counted, listed
+from p2pnode.sitedata.wording import Doubt, counted, listed
 
 _MOST = 0.5
 _NOTICEABLE = 0.05

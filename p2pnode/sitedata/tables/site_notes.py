@@ -12,14 +12,13 @@ from p2pnode.config.data_schema import OTHER, Column, DataSchema, name_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import missing_values
-from p2pnode.sitedata.tables.doubts import Doubt
 from p2pnode.sitedata.tables.reading.values import Values
 from p2pnode.sitedata.tables.schema.follow_up import may_be_entry
 from p2pnode.sitedata.tables.schema.identifiers import repeated_patients
 from p2pnode.sitedata.tables.schema.likely_designs import design_note
 from p2pnode.sitedata.tables.schema.missing_codes import written
 from p2pnode.sitedata.tables.schema.survey import Survey
-from p2pnode.sitedata.wording import counted, listed
+from p2pnode.sitedata.wording import Doubt, counted, listed
 from p2pnode.system.user_text import quoted_name
 
 ROWS_PER_UNLISTED = 10

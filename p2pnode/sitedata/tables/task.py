@@ -25,7 +25,7 @@ from p2pnode.sitedata.site import Counts, SiteData, Split, data_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import own_intercept, schedule
-from p2pnode.sitedata.tables.doubts import Doubt, request, unanswered
+from p2pnode.sitedata.tables.doubts import request, unanswered
 from p2pnode.sitedata.tables.losses import objective
 from p2pnode.sitedata.tables.marks import told_apart
 from p2pnode.sitedata.tables.model import OutputTransform, TableModel, layer_sizes, outputs_by_row
@@ -36,7 +36,7 @@ from p2pnode.sitedata.tables.regression.site_model import SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of, value_hashes
 from p2pnode.sitedata.tables.sent_rows import SentRows
-from p2pnode.sitedata.wording import listed, outcome_names
+from p2pnode.sitedata.wording import Doubt, listed, outcome_names
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.methods import set_mode

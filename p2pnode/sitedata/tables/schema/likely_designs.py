@@ -20,11 +20,11 @@ from scipy import special
 from p2pnode.config.data_schema import DataSchema, name_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers
-from p2pnode.sitedata.tables.doubts import Doubt
 from p2pnode.sitedata.tables.marks import mixed
 from p2pnode.sitedata.tables.reading.values import Values
 from p2pnode.sitedata.tables.schema.identifiers import names_patients
 from p2pnode.sitedata.tables.schema.survey import Survey
+from p2pnode.sitedata.wording import Doubt
 
 type _Codes = NDArray[np.integer]
 """Numbers the distinct cells of a column from 0, and gives each row the number of its cell."""
