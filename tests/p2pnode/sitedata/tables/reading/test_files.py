@@ -162,7 +162,7 @@ def test_accented_names_are_read_as_excel_saves_them(tmp_path, encoding):
     cells = read_cells(tmp_path / "a", ["dose"])
     assert cells.column("name").to_pylist() == ["Muñoz", "Søren Åberg"]
     assert cells.reading == {"encoding": encoding.removesuffix("-sig"), "delimiter": ";", "rows above the data": 2}
-    assert ["'Muñoz'" in note for note in cells.notes] == [True] * (encoding == "cp1252")
+    assert ["ñ" in note and "Muñoz" not in note for note in cells.notes] == [True] * (encoding == "cp1252")
 
 
 def test_delimiter_within_every_cell_does_not_split_it(tmp_path):
