@@ -41,8 +41,7 @@ def notes(outcome):
 def test_file_with_only_zeros_gets_the_note_on_codes_and_none_on_units(call):
     files = write("a", fat=measured()), write("b", fat=[0] * ROWS), write("c", fat=measured(but=40, code=0))
     for given, named in ((files, "b.csv, c.csv"), (files[:2], "b.csv")):
-        note, request = notes(call("schema", *given, "--target=ill"))
-    assert "--confirm" in request
+        (note,) = (one for one in notes(call("schema", *given, "--target=ill")) if "--confirm fat" not in one)
         assert note.startswith(f"{named}: 0 lies far from the other values of 'fat'")
 
 
