@@ -38,7 +38,7 @@ def tables(tmp_path, monkeypatch):
             cells = (
                 code(30, 60) + 9 * ill,
                 code(0, 1),
-                code(1, 4),
+                code(1, 4) if site != "hungarian" else 4 if row == 1 else code(1, 3),  # That patient is withheld.
                 pressure,
                 chol,
                 code(0, 1),
