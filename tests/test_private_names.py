@@ -55,6 +55,8 @@ NOT_FOREIGN = {
     "_p2pnode": "names our service in mDNS",
     "_serve_callback": "the callbacks call it on our own `Network`",
     "_tcp": "names that service's protocol",
+    "_u": "ends the name of a spectral norm's vector in a state_dict",
+    "_v": "likewise",
     "_time": "ends the names of Trainer's metrics",
 }
 """What the search finds, though it is no private name of another library."""

@@ -73,11 +73,12 @@ class MaskedWork(RoundWork):
         self.masked, self.member = masked, masked.member
         self._summed = dict(kept.summed)
         self._latest: _OwnPieces | None = None
-        self.before_sum: Callable[[int, Members], None] = lambda *_: None
+        self.before_sum: Callable[[int, Members], None] | None = None
 
     def keep(self, action: Keep) -> None:
         votes = action.record
-        if action.slot.exchange == TRAINING and isinstance(votes, Votes) and (chosen := votes.decision or votes.lock):
+        chosen = votes.decision or votes.lock if isinstance(votes, Votes) else None
+        if self.before_sum and chosen and action.slot.exchange == TRAINING:
             self.before_sum(action.slot.step, chosen.change.origins)
         super().keep(action)
 
