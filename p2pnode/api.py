@@ -239,7 +239,7 @@ async def _fit(
                 unflatten(model)
             if not has_trained:  # Only now is it certain that the members have added no steps.
                 trainer.notices.add(notices.FINISHED)
-            if result is not None and not result.has_saved_model:
+            if result is not None and not (result.certified or result.kept_step):  # else the node has saved it
                 save_final(home, genesis, plain, node.worker.model_step, compact=False)  # for a strict load_state_dict
         except Exception as error:
             attempt.report(log, error)

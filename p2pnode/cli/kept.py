@@ -10,8 +10,9 @@ from p2pnode.cli.failures import failure_of, warn_of_verdicts
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
 from p2pnode.node.task_code import needs_code
-from p2pnode.storage.homes.kept_models import BEST, KeptModels, KeptScore, ended_with, with_kept_model
+from p2pnode.storage.homes.kept_models import BEST, KeptModels, KeptScore, ended_with, with_kept_model, with_model
 from p2pnode.storage.homes.run_files import genesis_in, network_of, step_of
 from p2pnode.system.files import exists
 
@@ -38,27 +39,38 @@ def kept_or_own(files: Home, choice: str | None) -> Home:
     return files if choice is None else with_kept_model(files, KeptModels.load(files).chosen(choice))
 
 
-def kept_for_export(files: Home, *, has_code: bool) -> str | None:
-    """Returns the kept model that stands for a run without a sound final one, and says so. None takes the run's own.
+def model_for_export(files: Home, *, has_code: bool) -> Home:
+    """Returns a view of the run with the model that stands for it, and says so if that is not its final one.
 
-    A run with `--keep-best` stands for its best model. And only the model's code can read a script's checkpoint.
+    Raises:
+        ConfigError: The training has diverged, and the home has no earlier model.
     """
-    from p2pnode.node.final_weights.keeping import has_better_model  # It loads torch.
+    from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE  # It loads torch.
 
+    if (step := ended_with(files)) is not None:
+        warn_of_verdicts(files)
+        return with_kept_model(files, step)
+    if AGAINST_DIVERGENCE not in (failure := failure_of(files) or ""):
+        return kept_or_own(files, _kept_of_unfinished(files, has_code=has_code))
+    index, sound = _readable(files), step_of(files.sound_model)
+    if index.best is not None and (sound is None or index.best <= sound):
+        print_status("[yellow]warning[/]", f"this is the best kept model, of step {index.described(index.best)}")
+        return with_kept_model(files, index.best)
+    if sound is not None:
+        print_status("[yellow]warning[/]", "this is the model from before the weights began to grow")
+        return with_model(files, files.sound_model)
+    raise ConfigError(
+        f"this run has failed, and has kept no sound model: {Finding.of('run.failed', 'bad', failure).text}",
+        remedy=f"train again, and {AGAINST_DIVERGENCE}. Or choose another --run",
+        code="export.ruined",
+    )
+
+
+def _kept_of_unfinished(files: Home, *, has_code: bool) -> str | None:
+    """A run with `--keep-best` stands for its best model. And only the model's code can read a script's checkpoint."""
     genesis, index = genesis_in(files.genesis), _readable(files)
     if genesis is None or index.latest is None:
         return None
-    if (step := ended_with(files)) is not None:
-        warn_of_verdicts(files)
-        return str(step)
-    if failure_of(files) and has_better_model(index, genesis.training.steps):
-        assert index.best is not None
-        print_status(
-            "[yellow]warning[/]",
-            f"the last model is much worse at this site ({index.scores[index.latest]}), so this is the kept one of "
-            f"step {index.best} ({index.scores[index.best]}). For the last one, add --kept {index.latest}",
-        )
-        return BEST
     if network_of(files.model) == genesis.network.hex():
         return None
     if genesis.keep_best and index.best is not None:

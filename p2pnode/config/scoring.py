@@ -14,6 +14,9 @@ INTERVAL_MAX = 100
 EARLY_ROUNDS = 8, 16, 32, 64
 """Under `rollback`, these rounds are scored too if the interval is longer. An attacked run is often best early."""
 
+EVALUATE_EVERY = 100
+"""The default of that setting of `node.toml`."""
+
 _GRADIENTS_MAX = 1000
 """A script of an asynchronous recipe takes at most so many optimizer steps between two scores, by default."""
 
@@ -26,6 +29,14 @@ def default_interval(steps: int, *, keep_best: bool = False) -> int:
 def is_default_interval(every: int | None, steps: int, *, keep_best: bool) -> bool:
     """Returns whether this release or an earlier one would have chosen the interval."""
     return every in (default_interval(steps, keep_best=keep_best), _unbounded_interval(steps, keep_best=keep_best))
+
+
+def own_interval(evaluate_every: int, local_steps: int) -> int:
+    """Steps between two evaluations in an asynchronous recipe. The default counts optimizer steps.
+
+    These evaluations are all that such a site can go back to, so even a short run needs some.
+    """
+    return -(-evaluate_every // local_steps) if evaluate_every == EVALUATE_EVERY else evaluate_every
 
 
 def interval_of_script(steps: int, local_steps: int, evaluate_every: int) -> int:

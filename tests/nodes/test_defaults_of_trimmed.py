@@ -71,9 +71,19 @@ def test_draft_states_ten_local_steps_and_one_option_brings_the_papers_settings_
     assert (values["recipe"]["local_steps"], values["training"]["lr"]) == (local_steps, lr)
 
 
-def test_genesis_without_local_steps_has_one_and_so_has_its_next_run():
-    old = choose(recipe="trimmed", steps=9)
-    assert (old.gradients, inherited(old, choose(), ())["local_steps"]) == (1, 1)
+@pytest.mark.parametrize(
+    ("present", "given", "local_steps"),
+    [
+        ({}, {}, 1),
+        ({"local_steps": 10}, {}, 10),
+        ({"local_steps": 10}, {"staleness": 1}, None),
+        ({"local_steps": 4}, {"slices": 2}, 4),
+        ({"privacy": 3.0}, {}, None),
+    ],
+)
+def test_next_run_keeps_the_local_steps_unless_they_were_a_default_that_gives_way(present, given, local_steps):
+    old, chosen = choose(recipe="trimmed", steps=9, **present), choose(**given, given=frozenset(given))
+    assert inherited(old, chosen, ())["local_steps"] == local_steps
 
 
 def test_node_waits_at_a_start_but_not_after_a_change_and_by_default_not_in_an_existing_network():

@@ -179,7 +179,7 @@ def test_task_fails_again_after_a_restart_and_its_sound_model_is_that_of_the_ste
         assert "began to grow after step 4," in result.failure
         assert json.loads(home.result.read_text())["failure"] == result.failure
     assert "this run has failed: training diverged" in call("export", home.path, tmp_path / "out.safetensors")[2]
-    sound = load_file(home.sound_model)
+    sound = load_file(tmp_path / "out.safetensors")
     assert torch.equal(
         torch.cat([sound[name].flatten() for name in ("0.weight", "0.bias")]), before[4][: 65 * len(sound["0.bias"])]
     )

@@ -10,7 +10,7 @@ from p2pnode.cli.agreement import began_as
 from p2pnode.cli.console import print_result, print_status, warn_of_suffix
 from p2pnode.cli.failures import failure_near, failure_of, warn_of, warn_of_file, warn_of_verdicts
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
-from p2pnode.cli.kept import Kept, kept_for_export, kept_or_own, note_better_kept
+from p2pnode.cli.kept import Kept, kept_or_own, model_for_export, note_better_kept
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
 from p2pnode.cli.rendering import results
 from p2pnode.cli.rendering.cells import few
@@ -66,7 +66,7 @@ def export(
     from p2pnode.export.trained_model import export_from_home
 
     folder, files = out.endswith("/") or Path(out).is_dir(), _chosen_model(home, run, step)
-    chosen = kept_or_own(files, kept or kept_for_export(files, has_code=task is not None))
+    chosen = kept_or_own(files, kept) if kept else model_for_export(files, has_code=task is not None)
     failed = warn_of(failure_of(chosen if kept else files))
     if not failed:
         warn_of_verdicts(chosen)

@@ -19,6 +19,7 @@ from p2pnode.node.endings.states import DIED
 from p2pnode.outputs.status import ScriptStateJson
 from p2pnode.storage.homes import run_changes
 from p2pnode.storage.homes.best_round import best_round
+from p2pnode.storage.homes.kept_models import ended_with
 from p2pnode.storage.homes.run_files import about, genesis_in, network_of, step_of
 from p2pnode.storage.homes.runs import Run, Runs
 from p2pnode.system.files import exists
@@ -175,7 +176,7 @@ def _described(run: Run) -> RunJson:
         "skipped": _number(result.get("skipped")),
         "accuracy": _number(result.get("accuracy")),
         "loss": _number(result.get("loss")),
-        "certified": network is not None and network_of(files.model_certificate) == network,
+        "certified": bool(network) and network_of(files.model_certificate) == network and ended_with(files) is None,
         "earlier_ends": list(run.earlier_ends()),
         "kept": kept_as_json(files),
         "bytes": sum(map(_size, on_disk)),

@@ -157,10 +157,17 @@ def weakenings(old: Choices, new: Choices) -> Iterator[Finding]:
                 yield Finding(f"weaker.{one.code}", "note", one.text.format(old=old, new=new))
 
 
+def _as_draft(chosen: Choices) -> Choices:
+    return chosen | {"facts": Facts(new=True)}
+
+
 def inherited(old: Choices, chosen: Choices, dropped: Collection[str]) -> dict[str, Any]:
     """The present values that the next experiment keeps, but for its schedule."""
     unnamed = {name: old[name] for name in OPTIONS if name not in {*chosen.given, *dropped, *SCHEDULE}}
-    if "local_steps" in unnamed and old.template.drafted_local_steps:
-        unnamed["local_steps"] = old.gradients  # A draft would take more than a genesis that states none.
     new = chosen | unnamed
+    if "local_steps" in unnamed and (drafted := _as_draft(old).drafted_local_steps):
+        # A genesis that states no local steps has one. The default's ten give way where a draft would not take them.
+        still_drafted = _as_draft(new | {"recipe": old.recipe}).drafted_local_steps
+        gives_way = old.local_steps in (None, drafted) and not still_drafted
+        unnamed["local_steps"] = None if gives_way else old.gradients
     return {name: value for name, value in unnamed.items() if OPTIONS[name].setting.inherit(old, new)}

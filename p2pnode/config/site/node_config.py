@@ -8,6 +8,7 @@ from pydantic import Field, model_validator
 
 from p2pnode.config.genesis import Name
 from p2pnode.config.newton import CELL_PATIENTS_MIN
+from p2pnode.config.scoring import EVALUATE_EVERY
 from p2pnode.config.settings import Address, Settings, load
 from p2pnode.legacy.keys import present_settings
 from p2pnode.system.access import require_access
@@ -72,7 +73,7 @@ class NodeConfig(Settings):
         micro_batches: parts of a batch that go through the model one after another, to save memory.
         evaluate_every: steps between two evaluations of the model; 0 evaluates it at the end only. Scores of
             the common model follow the genesis' `score_every` instead, and 0 leaves them out unless it has `keep_best`
-            or `rollback`.
+            or `rollback`. Outside `consensus`, the default of 100 counts local steps.
         evaluate_samples: test samples of an evaluation; the last one takes all.
         share_scores: whether the members get this site's scores of the common model, if the genesis shares any,
             and a script's learning rate.
@@ -141,7 +142,7 @@ class NodeConfig(Settings):
     threads: Annotated[int, Field(ge=0, le=1024)] = 0
     autocast: bool = False
     micro_batches: Annotated[int, Field(ge=1, le=2**20)] = 1
-    evaluate_every: Annotated[int, Field(ge=0)] = 100
+    evaluate_every: Annotated[int, Field(ge=0)] = EVALUATE_EVERY
     evaluate_samples: Annotated[int, Field(ge=1)] = 500
     share_scores: bool = True
     cell_patients_min: Annotated[int, Field(ge=1, le=10**6)] = CELL_PATIENTS_MIN

@@ -379,7 +379,8 @@ class NodeThread(Backend):
             raise P2PNodeError(
                 "the node left before its network finished", remedy=f"see {self._home.log}", code="attach.node-left"
             )
-        if not self.result.has_saved_model:
+        # The node has saved a certified or a kept model itself.
+        if not (self.result.certified or self.result.kept_step):
             save_final(self._home, self._genesis, self._model.module, self._completed)
         if self._completed < self._genesis.training.steps:
             text = f"the members removed this site after round {self._completed}. The model is that round's"

@@ -11,7 +11,6 @@ from p2pnode.legacy.formats import NewerFormat
 from p2pnode.monitoring.log import Log
 from p2pnode.node.final_weights.saving import final_content, folder_description
 from p2pnode.node.rounds.scores.claims import Score
-from p2pnode.node.rounds.scores.verdicts import is_much_worse
 from p2pnode.protocols.rounds.transfers.retention import HOME_MODELS
 from p2pnode.storage.homes.kept_models import KeptModels, KeptScore, model_file, with_kept_model
 from p2pnode.system.files import make_folder
@@ -98,13 +97,6 @@ class Keeper:
             self._has_warned = True
             reason = f"{cause}, so this site cannot go back to this model. Remedy: make room on the home's disk"
             self._log.warning("model not kept", step=step, reason=reason)
-
-
-def has_better_model(index: KeptModels, steps: int) -> bool:
-    """Returns whether the home has kept a model that is much better than the last one of so many `steps`."""
-    if index.latest != steps or index.best is None:
-        return False
-    return is_much_worse(as_score(index.scores[steps]), as_score(index.scores[index.best]), None)
 
 
 def as_score(kept: KeptScore) -> Score:

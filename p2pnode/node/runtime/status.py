@@ -120,11 +120,6 @@ class Result:
         """The run's warnings, verdicts and failure, each with its code and remedy."""
         return self._findings(self._without_findings())
 
-    @property
-    def has_saved_model(self) -> bool:
-        """Whether the node has saved the model of this result itself, as a certified or as a kept one."""
-        return bool(self.certified) or self.kept_step is not None
-
     def as_json(self) -> ResultJson:
         """Returns the content of `result.json`."""
         values = self._without_findings()

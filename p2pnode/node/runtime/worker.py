@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from p2pnode.arrays.vectors import Vector, digest_of_parts
+from p2pnode.config.scoring import own_interval
 from p2pnode.defence.stages.accounts import Lowered
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import code_of
@@ -148,6 +149,9 @@ class Worker(ABC):
         self._awaited = [one.name for one in genesis.members if genesis.previous and one.name != config.name]
         """The peers in a network that has changed. A new one may start after the last step."""
         self._recipe = genesis.resolved_recipe
+        self._evaluate_every = config.evaluate_every
+        if self._recipe.consensus is None:
+            self._evaluate_every = own_interval(config.evaluate_every, self._recipe.local_steps)
         history.usage.has_rounds = self._recipe.consensus is not None
         if isinstance(trainer, Trainer):
             self._note_start(trainer.state(copied=False)["model"].numpy())
@@ -245,7 +249,7 @@ class Worker(ABC):
         self.tally.end_step()
         if self._timer.step_ended() or self._recipe.needs_checkpoint(steps, self._steps, self._config.checkpoint_every):
             self.save_checkpoint()  # before the evaluation, which may be long
-        every = 1 if self.trainer.scripted else self._config.evaluate_every  # a loop only reports
+        every = 1 if self.trainer.scripted else self._evaluate_every  # a loop only reports
         due = bool(every) and steps % every == 0 and steps < self._steps
         seen = self._evaluate(steps, self._config.evaluate_samples) if due else None
         if seen is not None:

@@ -31,7 +31,7 @@ from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.node.runtime.worker import OnStep, Step, Worker, WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
 from p2pnode.node.steps.own_scores import OwnScores, own_verdicts, score_of, scores_of_script
-from p2pnode.node.steps.way_back import WayBack
+from p2pnode.node.steps.way_back import WayBack, own_statistics
 from p2pnode.protocols.effects import Aggregate, Gathered
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.steps.effects import (
@@ -121,7 +121,7 @@ class ComputeWorker(Worker):
         self.proposals = proposals
         self._examiner, self._terms = examiner, Terms.of(genesis, member.config)
         self._own_scores: OwnScores | None = None
-        every = member.config.evaluate_every
+        every = self._evaluate_every
         can_score = isinstance(trainer, Trainer) or (examiner is not None and examiner.measures)
         if every and can_score and not self._lacks_test_data:
             self._own_scores = OwnScores(self._measure, checkpoint)
@@ -327,7 +327,14 @@ class ComputeWorker(Worker):
         seen, (record, last) = self._score_final(), self._own_scores_at_end
         if last is None or self.model_step < self._steps or self._stopped():
             return seen
-        if (state := self._way_back.choice(self._keeper.index, last, record.initial)) is None:
+        state = self._way_back.choice(self._keeper.index, last, record.initial)
+        if state is not None and self.final is not None and self.trainer.norm_layers:
+            # The kept models have this site's own statistics, so the pooled ones must not count against the last.
+            with own_statistics(self.trainer, self.exchanged_model):
+                self._score_final()
+            own = self._own_scores_at_end[1]
+            state, seen = own and self._way_back.choice(self._keeper.index, own, record.initial), self._score_final()
+        if state is None:
             return seen
         self._keep(self._steps, last)
         self.stepper.adopt(torch.from_numpy(self._way_back.take(state)))

@@ -4,7 +4,8 @@ These nodes have no common model to vote on, so each decides by its own scores, 
 kept files hold weights by name. A learner adopts only its vector, which is therefore saved beside them.
 """
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 import numpy as np
 
@@ -18,8 +19,20 @@ from p2pnode.node.rounds.scores.verdicts import wants_back
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from p2pnode.storage.homes.kept_models import KeptModels
 from p2pnode.training.learner import Learner
+from p2pnode.training.parameters.normalisation import running_statistics
 
 _MODEL = "model"
+
+
+@contextmanager
+def own_statistics(learner: Learner, model: Vector) -> Iterator[None]:
+    """Inside, the learner has this site's running statistics in place of those that the members have pooled."""
+    pooled = running_statistics(learner.norm_layers)
+    put_model(learner, model.copy(), own_part(learner))
+    try:
+        yield
+    finally:
+        learner.adopt_statistics(pooled)
 
 
 class WayBack:

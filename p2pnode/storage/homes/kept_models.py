@@ -136,9 +136,14 @@ def ended_with(files: Home) -> int | None:
 
 def with_kept_model(files: Home, step: int) -> RunHome:
     """Returns a view of a run as if it had ended with this kept model, and had left no checkpoint and no result."""
+    return with_model(files, model_file(files, step))
+
+
+def with_model(files: Home, model: Path) -> RunHome:
+    """Does as `with_kept_model` for any file of this run's weights."""
     places = dict(files.places) if isinstance(files, RunHome) else {}
     places |= {name: files.kept / name for name in RUN_FILES if name not in _OF_THE_WHOLE_RUN}
-    places[NAMES.model.name] = model = model_file(files, step)
+    places[NAMES.model.name] = model
     if exists(ended := files.ended_genesis(network_of(model) or "")):  # The network has changed since.
         places[NAMES.genesis.name] = ended
     return RunHome(files.path, places)

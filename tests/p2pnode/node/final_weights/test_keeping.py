@@ -13,6 +13,7 @@ from torch.nn.functional import mse_loss
 import p2pnode
 from p2pnode.config.scoring import default_interval, interval_of_script
 from p2pnode.monitoring.log import read_log
+from p2pnode.node.rounds.certified import final_model
 from p2pnode.storage.homes.kept_models import KEPT_MAX, KeptModels, KeptScore, index_file
 from tests.loops import Loop, a_model, homes_for
 from tests.quotations import assert_quoted
@@ -96,14 +97,23 @@ def test_script_of_trimmed_ends_with_its_best_model_in_place_of_a_ruined_one(tmp
 
 
 @long
+def test_statistics_that_do_not_fit_the_site_are_no_reason_to_give_the_certificate_up(tmp_path, monkeypatch):
+    monkeypatch.setattr(final_model, "pooled_statistics", lambda statistics, _: statistics[0] + 3)
+    loop = Loop(torch.nn.Sequential(torch.nn.BatchNorm1d(4), a_model()))
+    home, network = going_bad(tmp_path, "trimmed", rounds=12, certify=True, loop=loop)
+    assert (network.result.certified, network.result.kept_step) == (True, None)
+    assert loss_of(loop.model.eval()) == pytest.approx(network.result.loss)
+    assert network.result.loss > 2 * KeptModels.load(home).scores[10].loss
+
+
+@long
 def test_fit_returns_its_best_model_with_the_personal_layer_of_that_step_after_a_divergence(tmp_path, call):
     [home] = homes_for(model := a_model(), tmp_path, rounds=30, name="trimmed", personal="2")
-    home.config.write_text(home.config.read_text().replace("evaluate_every", "# ") + "\nevaluate_every = 4\n")
     rows = X, X.sum(1, keepdim=True)
 
     def optimizer(module):
         sgd = torch.optim.SGD(module.parameters(), lr=0.05)
-        return sgd, torch.optim.lr_scheduler.LambdaLR(sgd, lambda step: 1 if step < 100 else 100)
+        return sgd, torch.optim.lr_scheduler.LambdaLR(sgd, lambda step: 1 if step < 104 else 100)
 
     fitted = p2pnode.fit(
         model, rows, mse_loss, home.path, test=rows, metric=lambda *_: 0.0, optimizer=optimizer, personal="2"
