@@ -1,8 +1,10 @@
 """Spells the commands that `invite` and `join` print for people to paste."""
 
 import os
+import re
 import shlex
 from collections.abc import Iterator, Sequence
+from itertools import groupby
 from pathlib import Path
 
 from p2pnode.config.genesis import Genesis
@@ -19,6 +21,9 @@ RUN = "P2PNODE_RUN_COMMAND"
 """This variable holds the words that are printed in place of `p2pnode run HOME`."""
 
 _ANY_SCRIPT = ("python", "YOUR_SCRIPT")
+
+_OF_LAUNCHERS = {"python", "-m", "torchrun", "torch.distributed.run", "accelerate", "launch", "deepspeed", "uv", "run"}
+"""Only these words before a script's file are repeated, since they tell nothing about the site."""
 
 
 def join_line(invitation: Invitation, terms: Terms, config: NodeConfig, address: str | None) -> str:
@@ -63,11 +68,17 @@ def _options(site: str, terms: Terms, config: NodeConfig, address: str | None) -
 
 
 def _script(config: NodeConfig) -> Sequence[str]:
-    """Returns the script's file, with a placeholder for any other words. These may be passwords and paths of data."""
+    """Returns the script's launcher and file, with placeholders for other words. These may be passwords or paths."""
     if (file := script_file(config.script)) is None:
         return _ANY_SCRIPT
     named = _from(Path(config.script_dir or Path.cwd()), file)
-    return ["python", named, *["YOUR_ARGUMENTS"] * (config.script[-1] != file)]
+    before = (word for word in config.script[: config.script.index(file)] if not re.fullmatch(r"env|\w+=.*", word))
+    words = (re.sub(r"^python[\d.]+$", "python", Path(word).name) for word in before)
+    shown = (
+        word if word in _OF_LAUNCHERS else "YOUR_OPTIONS" if i else "YOUR_LAUNCHER" for i, word in enumerate(words)
+    )
+    launcher = [word for word, _ in groupby(shown)] or ["python"]
+    return [*launcher, named, *["YOUR_ARGUMENTS"] * (config.script[-1] != file)]
 
 
 def _from(folder: Path, code: str) -> str:

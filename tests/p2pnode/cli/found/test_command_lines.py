@@ -59,12 +59,15 @@ def test_site_joins_by_the_printed_line_in_its_own_folder(forks, tmp_path, kind)
     [
         ("/opt/venv/bin/python /site/code/train.py", "python code/train.py"),
         ("env TOKEN=secret python train.py --db-password secret", "python train.py YOUR_ARGUMENTS"),
-        ("torchrun --log-dir=secret.py ../secret/train.py secret.py", "python train.py YOUR_ARGUMENTS"),
+        ("torchrun --log-dir=secret.py ../secret/train.py secret.py", "torchrun YOUR_OPTIONS train.py YOUR_ARGUMENTS"),
+        ("accelerate launch train.py", "accelerate launch train.py"),
+        ("/secret/mpirun -n 2 python3.14 train.py", "YOUR_LAUNCHER YOUR_OPTIONS python train.py"),
+        ("./train.py", "python train.py"),
         ("python -m train --config=secret.py", "python YOUR_SCRIPT"),
         ("bash run.sh secret", "python YOUR_SCRIPT"),
     ],
 )
-def test_line_repeats_only_the_file_of_a_script(script, shown):
+def test_line_repeats_only_the_launcher_and_the_file_of_a_script(script, shown):
     config = NodeConfig(name="a", listen="a:1", script=script.split(), script_dir="/site")
     assert " ".join(command_lines._script(config)) == shown
 
