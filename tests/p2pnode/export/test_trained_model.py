@@ -204,9 +204,9 @@ def test_model_alone_exports_the_checkpoint_of_a_script(call, tmp_path, recipe):
 def test_weight_that_torch_computes_from_saved_ones_is_not_missing(call, tmp_path, change):
     def make():
         change((model := Net())[1])
-        model[1].scale = torch.ones(2)
         return model
 
     home, _ = fitted(tmp_path / "net", make, "net")
-    assert "without  1.scale: " in call("export", home.path, tmp_path / "out.safetensors")[1]
+    code, printed, _ = call("export", home.path, tmp_path / "out.safetensors")
+    assert (code, "without  " in printed) == (0, False)
     assert "1.weight" not in home.log.read_text()
