@@ -129,5 +129,6 @@ def _of_task(home: Home, source: str | None, file: Path) -> Converted:
     # The graph also holds the site's own tensors outside the `state_dict`, if a pass reads them.
     constants = ((one.name, to_array(one)) for one in converted.model.graph.initializer)
     tensors = {name: torch.tensor(array, device="cpu") for name, array in constants if array.dtype.kind in "iuf"}
-    require_no_records(tensors, trainer.task.train)
+    for records in (trainer.task.train, trainer.task.test):
+        require_no_records(tensors, records)
     return converted

@@ -39,6 +39,7 @@ from p2pnode.training.parameters.frozen_base import frozen_base
 from p2pnode.training.parameters.normalisation import shares_statistics
 from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.parameters.private_tensors import outside_digests, require_no_records
+from p2pnode.training.parameters.read_constants import marks
 from p2pnode.training.parameters.start_weights import start_parts
 
 
@@ -116,7 +117,8 @@ class Probe(Backend):
             require_no_records(weights.untied(module), records, base.names)
         outside = outside_digests(module, self._description.personal)
         fingerprint = asdict(weights.fingerprint(module, self._description.personal))
-        parts, public_bytes = start_parts(module, base.metadata, base.names, public=public)
+        about = {**base.metadata, **marks(module, self._description.personal)}
+        parts, public_bytes = start_parts(module, about, base.names, public=public)
         write_parts(self._home.start, parts)
         found = replace(self._description, model=fingerprint, public_bytes=public_bytes, outside=outside)
         self._description = replace(found, presumed=base.presumed, sent=base.sent)

@@ -41,6 +41,7 @@ from p2pnode.training.parameters.model_settings import require_same_meaning
 from p2pnode.training.parameters.normalisation import norm_layers, shares_statistics
 from p2pnode.training.parameters.obstacles import require_repeated
 from p2pnode.training.parameters.private_tensors import outside_digests, require_no_records
+from p2pnode.training.parameters.read_constants import marks
 from p2pnode.training.parameters.start_weights import Start, start_parts
 from p2pnode.training.tasks import second_build
 from p2pnode.training.tasks.registry import TaskDefaults
@@ -129,10 +130,11 @@ def describe_task(
     if start is not None and given is not None:
         weights.load_weights(module, given, start)
     if own_task is not None and (loaded := _at_hand(text, data_dir)) is not None:
-        require_no_records(weights.untied(module), loaded.train, base.names)
+        for records in (loaded.train, loaded.test):
+            require_no_records(weights.untied(module), records, base.names)
     defaults = defaults_of(text)
     data = None if own_task is None else own_task.train
-    about = {"task": defaults.name, **base.metadata}
+    about = {"task": defaults.name, **base.metadata, **marks(module, chosen.personal)}
     if own_task is None and start is None:
         about[weights.DRAWN] = str(seed)
     parts, public_bytes = start_parts(module, about, base.names, public=public)

@@ -1,8 +1,8 @@
 """Keeps a site's records out of the models that leave it.
 
-Only the `state_dict` travels. A tensor outside it may hold a site's data, so not even its digest is sent, and each
-site's code builds its own. That leaves two cases, and both are refused: a `state_dict` that holds records, and a tensor
-outside it that the code draws at random, with which each site would train another model.
+Only the `state_dict` travels. A tensor outside it may hold a site's data, so each site's code builds its own. This
+module refuses a `state_dict` that holds records, and finds the tensors outside it that must not be random.
+`read_constants` compares them between the sites.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -31,18 +31,24 @@ _DISTINCT_MIN = 3
 
 
 def outside_digests(module: nn.Module, personal: str | None) -> dict[str, str]:
-    """Returns the digest of each constant outside the `state_dict` that two builds of the model must repeat, by name.
+    """Returns the digests of the `outside_constants`, which two builds must repeat. They never leave the site."""
+    return {name: weights.tensor_digest(each) for name, each in outside_constants(module, personal).items()}
 
-    They never leave the site. Layers of transformers are not asked, since `from_pretrained` builds theirs anew anyway.
-    Lightning's example input is no part of a model.
+
+def outside_constants(module: nn.Module, personal: str | None) -> dict[str, Tensor]:
+    """Returns the tensors outside the `state_dict` that should be the same at all sites, by their plain names.
+
+    Layers of transformers are not asked, since `from_pretrained` builds theirs anew anyway. The states of torchmetrics
+    and Lightning's example input are no part of a model.
     """
-    saved, layers, digests = weights.content(module, {}, None)[0], dict(module.named_modules()), {}
+    saved, layers, constants = weights.content(module, {}, None)[0], dict(module.named_modules()), {}
     for path, attribute, tensor in weights.outside(module):
         name = f"{path}.{attribute}".lstrip(".")
         is_known = type(layers[path]).__module__.startswith("transformers.") or name.endswith("example_input_array")
+        is_known |= any(kind.__module__ == "torchmetrics.metric" for kind in type(layers[path]).__mro__)
         if not (is_known or tensor.requires_grad or is_personal(name, personal) or weights.is_computed(name, saved)):
-            digests[weights.plain_name(name)] = weights.tensor_digest(tensor)
-    return digests
+            constants[weights.plain_name(name)] = tensor
+    return constants
 
 
 def require_no_records(tensors: Mapping[str, Tensor], data: Samples, kept: Collection[str] = ()) -> None:

@@ -28,6 +28,7 @@ from p2pnode.system.user_text import one_line
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import is_plain, matching_folders
 from p2pnode.training.parameters.pretrained_folders import Folder
+from p2pnode.training.parameters.read_constants import require_same_constants
 
 _ORIGIN_MAX = 300
 """An error shows at most this many characters of the text that names the pretrained model."""
@@ -154,7 +155,8 @@ class Start(Mapping[str, Tensor]):
                 digest of all the module's weights itself.
 
         Raises:
-            ConfigError: The weights do not fit the module, or the module has other frozen or public weights.
+            ConfigError: The weights do not fit the module, or the module has other frozen or public weights,
+                or other constants outside its `state_dict`.
         """
         if self._file is None:
             return
@@ -165,7 +167,7 @@ class Start(Mapping[str, Tensor]):
             self._require_public(load(check_base=False), self._public)
         if checked and weights.PRESUMED in self._file.metadata:
             self._require_presumed(module, self._file.metadata[weights.PRESUMED])
-        load(check_base=checked)
+        require_same_constants(load(check_base=checked), self._file.metadata)
 
     def in_founders_order(self, names: Collection[str]) -> list[str]:
         """Returns a model's `layout_names` in the founder's order, assuming that the founder has the same names.

@@ -86,6 +86,9 @@ PRESUMED = "frozen base in no known file"
 They only serve to explain a refusal, so a reader may ignore them.
 """
 
+MARKS = "marks of constants outside the state_dict"
+"""Under this metadata key, a file of initial weights has the `read_constants.marks`. A reader may ignore them."""
+
 ORDER = "order of the weights"
 """Under this metadata key, a file of initial weights has the place of each weight in `layout_names`, as a JSON list.
 
@@ -315,7 +318,7 @@ def in_form_of(
             remedy="restore this file from a backup or a peer",
             code="weights.incomplete-file",
         )
-    form = {name: metadata[name] for name in (COMPACT, BASE, PRESUMED) if name in metadata}
+    form = {name: metadata[name] for name in (COMPACT, BASE, PRESUMED, MARKS) if name in metadata}
     tensors = {name: trained[name] if name in trained else start[name] for name in names}
     return serialized(tensors, {"format": "pt", **about, **form})
 

@@ -46,6 +46,23 @@ def test_only_common_constants_must_repeat():
     assert list(outside_digests(model, "own")) == ["body.phase"]
 
 
+HELD_OUT = """
+import torch, p2pnode
+rows = torch.rand(90, 4)
+def held_out():
+    (model := torch.nn.Linear(4, 4)).register_buffer("validation", rows[80:])
+    return model
+task = p2pnode.task(held_out, (rows[:80], rows[:80]), torch.nn.MSELoss(), test=(rows[80:], rows[80:]))
+"""
+
+
+@pytest.mark.usefixtures("modules_as_before")
+def test_held_out_records_are_refused_too(tmp_path):
+    (code := tmp_path / "job.py").write_text(HELD_OUT)
+    with raises("model.holds-records", match="validation"):
+        describe_task(f"{code}:task", None, 0, None)
+
+
 CODE = """
 import torch, p2pnode
 model = torch.nn.Linear(2, 1)
