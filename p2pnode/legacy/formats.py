@@ -95,7 +95,7 @@ class Format:
 # Each constant holds the newest version of one kind of file. Some other formats are declared beside their readers.
 CARD = Format("card", 2)
 CHANGE = Format("change", 2)
-CHECKPOINT = Format("checkpoint")
+CHECKPOINT = Format("checkpoint", 2)
 CONDUCT = Format("conduct")
 DECISION = Format("decision")
 EVIDENCE = Format("evidence")

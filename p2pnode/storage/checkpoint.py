@@ -67,7 +67,7 @@ def save_checkpoint(path: Path, network: bytes, checkpoint: Checkpoint) -> None:
     Args:
         network: `Genesis.first_network`, so that the model outlasts changes of the network.
     """
-    metadata = {"network": network.hex(), "step": str(checkpoint.step)}
+    metadata = {"network": network.hex(), "step": str(checkpoint.step), "version": str(CHECKPOINT.version)}
     replace_file(path, lambda fd: _write_sealed(fd, checkpoint.tensors, metadata))
 
 

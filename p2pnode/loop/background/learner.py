@@ -308,7 +308,7 @@ class LoopLearner:
     def restore(self, state: dict[str, Tensor]) -> None:
         def take() -> None:
             own, tensors = state.get("loop", self._own), self._kept()
-            if len(own) == sum(each.numel() for each in self._model.own):  # The constants were not yet personal.
+            if len(own) == sum(each.numel() for each in self._model.own):  # Format 1 lacks the personal constants.
                 tensors = self._model.own
             elif own.shape != self._own.shape:
                 raise ShapeMismatch("the checkpoint has other personal layers or running statistics than the model")

@@ -121,7 +121,7 @@ def test_checkpoint_is_a_plain_safetensors_file_written_without_a_copy(path):
     assert peak < 2**20
     loaded = load_tensors(path.read_bytes())
     assert {name: tensor.tobytes() for name, tensor in loaded.items()} == {k: v.tobytes() for k, v in tensors.items()}
-    assert path.stat().st_size == len(sealed(tensors, network=NETWORK.hex(), step="7"))
+    assert path.stat().st_size == len(sealed(tensors, network=NETWORK.hex(), step="7", version="2"))
 
 
 # The outbox.
