@@ -359,6 +359,7 @@ class AttachSession:
         for optimizer in optimizers:
             self.checked(optimizer)
         self.model.require_same_parameters()
+        self.changes.moving_unsaved()  # With this look, the first round's end already shows a second change.
         with self.swapper.holding(None):
             if late := self.evaluator.catch_up():
                 self.backend.hand_in(*late)

@@ -19,9 +19,10 @@ class ChangedConstants(Check):
     def require_whole_model(self) -> None:
         self.model.shards.reshard()  # A last validation may have left gathered weights in the place of the shards.
         self.changes.note_constants()
-        if not (drifting := [name for name in self.changes.drifting if not self.model.is_personal(name)]):
+        unsaved = self.changes.moving_unsaved()
+        if not (drifting := [name for name in (*self.changes.drifting, *unsaved) if not self.model.is_personal(name)]):
             return
-        constants, entry = self.model.constants, self.model.entry
+        constants, entry = self.model.constants | unsaved, self.model.entry
         parameters = {plain_name(name): each for name, each in self.model.module.named_parameters()}
         trained = [
             name

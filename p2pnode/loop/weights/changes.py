@@ -4,6 +4,9 @@ from torch import Tensor
 
 from p2pnode.loop.weights.live_model import LiveModel, checksum, checksums
 from p2pnode.loop.weights.snapshot import Snapshot
+from p2pnode.training.parameters.private_tensors import outside_constants
+from p2pnode.training.parameters.read_constants import used_in_forward
+from p2pnode.training.parameters.weights import plain_name
 
 
 class ChangeDetector:
@@ -21,6 +24,9 @@ class ChangeDetector:
         self._model, self._final, self.outcome = model, Snapshot([], []), 0
         self._constants = self._checksums()
         self.drifting: dict[str, None] = {}
+        self._read = used_in_forward(model.module)[0] if self._unsaved_names() else set()
+        self._unsaved: dict[str, tuple[object, int, bool]] = {}
+        self.moving_unsaved()
 
     @property
     def changed(self) -> bool:
@@ -33,6 +39,27 @@ class ChangeDetector:
         """Adds the constants that have changed to `drifting`. The script may have added or removed some."""
         changed = (name for name, now in self._checksums().items() if now != self._constants.get(name, now))
         self.drifting |= dict.fromkeys(changed)
+
+    def moving_unsaved(self) -> dict[str, Tensor]:
+        """Returns the non-persistent buffers that a `forward` reads, and whose values this call and the last one have
+        both found changed. A cache is not among them, since it changes once, or changes its shape.
+        """
+        names, own = self._read and self._read & self._unsaved_names(), set(self._model.own)
+        constants = outside_constants(self._model.module, self._model.personal) if names else {}
+        buffers = {name: each for name, each in constants.items() if name in names and each not in own}
+        moving = {}
+        for (name, buffer), now in zip(buffers.items(), checksums([each] for each in buffers.values()), strict=True):
+            form, before, had_moved = self._unsaved.get(name, (None, now, False))
+            has_moved = form == (buffer.shape, buffer.dtype) and now != before
+            self._unsaved[name] = (buffer.shape, buffer.dtype), now, has_moved
+            if had_moved and has_moved:
+                moving[name] = buffer
+        return moving
+
+    def _unsaved_names(self) -> set[str]:
+        layers = self._model.module.named_modules()
+        names = (f"{path}.{name}" for path, layer in layers for name in layer._non_persistent_buffers_set)
+        return {plain_name(name).lstrip(".") for name in names}
 
     def note_outcome(self, *, final: bool) -> None:
         """Records the checksum of the model, which has just taken a round's outcome.
