@@ -60,7 +60,7 @@ class Cells:
         columns: an Arrow array for each column. It holds trimmed text, or float64 if the file stores floating-point or
             decimal numbers as such.
         rows: the number that each data row has in the file, counted from 1.
-        reading: how the file was read: its encoding and delimiter, or its sheet, and the rows above the data.
+        delimiter: the character between the cells of a text file, or None for other formats.
         notes: messages that tell the table's owner what the reader skipped or assumed.
         remarks: the numbers of the rows that the parser skipped as remarks.
         faults: an error for each column whose cells would be read wrongly, by the column's `name_key`. It is raised
@@ -73,7 +73,7 @@ class Cells:
     names: Sequence[str]
     columns: Sequence[Any]
     rows: NDArray[np.int64]
-    reading: Mapping[str, str | int] = field(default_factory=dict)
+    delimiter: str | None = None
     notes: tuple[str, ...] = ()
     remarks: Sequence[int] = ()
     faults: Mapping[str, ConfigError] = field(default_factory=dict)

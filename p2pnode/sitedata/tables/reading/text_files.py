@@ -79,8 +79,7 @@ def read_text(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
             _require_closed_quotes(path, columns[place], rows, delimiter, place, width)
             # Arrow keeps the quotation marks of a cell that begins with a space.
             columns[place] = pc.replace_substring_regex(columns[place], '^"(.*)"$', r"\1")
-    reading: dict[str, str | int] = {"encoding": used, "delimiter": delimiter, "rows above the data": above}
-    return Cells(path, (names + [""] * width)[:width], columns, rows, reading, tuple(notes), remarks)
+    return Cells(path, (names + [""] * width)[:width], columns, rows, delimiter, tuple(notes), remarks)
 
 
 def _decoded(path: Path, named: str | None) -> tuple[bytes, str]:

@@ -86,7 +86,7 @@ class Values:
 
     def __init__(self, cells: Cells, decimal: DecimalMark | None = None) -> None:
         self.cells = cells
-        self._decimal, self._delimiter = decimal, cells.reading.get("delimiter")
+        self._decimal, self._delimiter = decimal, cells.delimiter
 
     def of(self, column: Column) -> NDArray[np.float64]:
         """Returns one number for each row of the file, by interpreting its cell as the schema's `column` prescribes.

@@ -50,7 +50,7 @@ def read_workbook(path: Path, search: HeaderSearch) -> Cells:
     try:
         # openpyxl warns of extensions, which a table does not need.
         with path.open("rb") as file, warnings.catch_warnings(action="ignore"):
-            title, sheet = _Workbook(path, file).table(search)
+            sheet = _Workbook(path, file).table(search)
             rows = sheet.rows()
     except ConfigError:
         raise
@@ -63,8 +63,7 @@ def read_workbook(path: Path, search: HeaderSearch) -> Cells:
         for name in names[places]:
             faults.setdefault(name_key(name), fault)
     columns = [trimmed(pa.array(cells[above:], pa.string())) for cells in zip_longest(*rows, fillvalue="")]
-    reading: dict[str, str | int] = {"sheet": title, "rows above the data": above}
-    return Cells(path, names, columns, np.arange(above, len(rows)) + 1, reading, faults=faults)
+    return Cells(path, names, columns, np.arange(above, len(rows)) + 1, faults=faults)
 
 
 def _require_small(path: Path, rows: int, width: int) -> None:
@@ -97,8 +96,8 @@ class _Workbook:
         self._dates = {style for style, code in enumerate(codes) if is_date_format(code)}
         self._durations = {style for style in self._dates if is_timedelta_format(codes[style])}
 
-    def table(self, search: HeaderSearch) -> tuple[str, _Sheet]:
-        """Returns the title and the parser of the sheet that has the most wanted column names in one row."""
+    def table(self, search: HeaderSearch) -> _Sheet:
+        """Returns the parser of the sheet that has the most wanted column names in one row."""
         heads = {title: self._sheet(title).rows(HEAD_ROWS) for title in self._parts}
         scores = {title: (search.matches(head), any(head)) for title, head in heads.items()}
         title, *others = (title for title in scores if scores[title] == max(scores.values()))
@@ -106,7 +105,7 @@ class _Workbook:
             cause = f"{self._path}: each of the sheets {listed([title, *others])} could be the table"
             raise ConfigError(cause, remedy="hide or remove the others", code="table.ambiguous-sheet")
         _require_small(self._path, self._count_rows(title), max(map(len, heads[title]), default=0))
-        return title, self._sheet(title)
+        return self._sheet(title)
 
     def _sheet(self, title: str) -> _Sheet:
         source = self._archive.open(self._parts[title])

@@ -161,7 +161,7 @@ def test_accented_names_are_read_as_excel_saves_them(tmp_path, encoding):
     (tmp_path / "a").write_text("Ward 3\r\nname;dose\r\nMuñoz;1,5\r\nSøren Åberg;2\r\n", encoding=encoding)
     cells = read_cells(tmp_path / "a", ["dose"])
     assert cells.column("name").to_pylist() == ["Muñoz", "Søren Åberg"]
-    assert cells.reading == {"encoding": encoding.removesuffix("-sig"), "delimiter": ";", "rows above the data": 2}
+    assert (cells.delimiter, cells.rows[0]) == (";", 3)
     assert ["ñ" in note and "Muñoz" not in note for note in cells.notes] == [True] * (encoding == "cp1252")
 
 
