@@ -6,7 +6,7 @@ from functools import cache, partial
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler
+from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler
 
 from p2pnode.config.data_schema import DataSchema, name_key, value_key
 from p2pnode.config.genesis import Genesis
@@ -19,11 +19,12 @@ from p2pnode.sitedata.feature_size import magnitude_of
 from p2pnode.sitedata.label_skew import skew_notes
 from p2pnode.sitedata.names import class_names, column_names
 from p2pnode.sitedata.own_data import digest_of, feature_matrix, require_no_infinity
-from p2pnode.sitedata.site import Counts, SiteData, scale
-from p2pnode.sitedata.spot_check import spot_check
+from p2pnode.sitedata.site import Counts, SiteData, Split, scale
+from p2pnode.sitedata.spot_check import marks_of, spot_check
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.training.datasets.randomness import held_generators, rewound
 from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.datasets.shared_samples import indices_of
 
 _FEATURES = "the raw features as floats, (rows, columns)"
 
@@ -50,6 +51,7 @@ class LoopData:
         if isinstance(sampler, SubsetRandomSampler | list | range):  # the other samples may be held out
             rows = torch.as_tensor(getattr(sampler, "indices", sampler), device="cpu")
             self._features, self._length = None if self._features is None else self._features[rows], len(rows)
+        self._rows = torch.arange(self._length, device="cpu") if rows is None else rows
         # Only the workers of a loader may open its data set.
         self.readable = None if getattr(data, "num_workers", 0) and self._samples.draws else self._samples
         # Once: the loop may let its data set change with the epoch.
@@ -93,7 +95,9 @@ class LoopData:
         digest = digest_of(self._samples) + spots
         whole = self._labelled and len(self) == len(self._samples)
         notes = skew_notes(genesis, self._samples, len(self._classes), script=True) if whole else []
-        return SiteData(home, genesis, Counts(len(self), len(self), 0), digest, notes, opening, description)
+        site = SiteData(home, genesis, Counts(len(self), len(self), 0), digest, notes, opening, description)
+        site.marks = partial(_marks, self._samples, self._rows)
+        return site
 
     def _numbers(self) -> list[Numbers]:
         if self._features is None:
@@ -121,6 +125,13 @@ def require_data(genesis: Genesis, data: LoopData | None, entry: str = "attach")
             remedy=f"write {call}",
             code="data.missing",
         )
+
+
+def _marks(samples: Samples, rows: Tensor) -> Split | None:
+    """Returns the marks of these rows, also if they are a `Subset` of tensors, as from `random_split`."""
+    while type(part := samples.source) is Subset:
+        samples, rows = Samples(part.dataset), torch.tensor(indices_of(part), device="cpu")[rows]
+    return marks_of(samples, rows, None)
 
 
 def _inspected(data: object, samples: Samples, rows: Tensor | None, *, is_labelled: bool) -> tuple[str, int | None]:

@@ -32,8 +32,8 @@ from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
 if TYPE_CHECKING:
     from p2pnode.sitedata.fit_record import ModelOutcome
 
-type Split = tuple[NDArray[np.uint64], NDArray[np.uint64]]
-"""A hash of each training row, and one of each test row."""
+type Split = tuple[NDArray[np.uint64], NDArray[np.uint64] | None]
+"""A hash of each training row, and one of each test row. A script does not show its test rows."""
 
 DATA = Format("data")
 """Of `data.json`."""
@@ -238,11 +238,6 @@ class SiteData:
     def scaler(self) -> Scaler | None:
         """By which its data are scaled now."""
         return scaler_of(self.home, self.genesis) if self.opening is None else self.opening.scaler
-
-    @property
-    def is_unchanged(self) -> bool:
-        """Before `begin`: whether its training data are those of the run's previous start."""
-        return _recorded(self.home, self.genesis).digest == self.digest
 
     @contextmanager
     def scaled_as(self, *sites: SiteData) -> Iterator[None]:

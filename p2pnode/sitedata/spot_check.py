@@ -1,7 +1,8 @@
 """Recognizes a site's data at a restart, so that a run never scores on rows which it has trained on.
 
 A row of a table or of tensors is known by its mark, a hash of its values. An edited row has a new mark. So once a
-training row is gone, any new test row may be that row. A data set that is read on demand gets only a spot check.
+training row is gone, any new test row may be that row. A table then scores only on its earlier test rows. A data
+set that is read on demand gets only a spot check.
 """
 
 import base64
@@ -63,7 +64,7 @@ class _RunRows(Settings):
     tested: Annotated[str, AfterValidator(_require_packed)] = ""
 
 
-def marks_of(train: Samples, rows: Tensor, test: Samples) -> Split | None:
+def marks_of(train: Samples, rows: Tensor, test: Samples | None) -> Split | None:
     """Returns the marks of these training rows and of the test rows, or None unless the data are dense tensors."""
 
     def marks(samples: Samples) -> NDArray[np.uint64]:
@@ -72,8 +73,33 @@ def marks_of(train: Samples, rows: Tensor, test: Samples) -> Split | None:
         digests = (blake3.blake3(b"".join(row)).digest(8) for row in zip(*parts, strict=True))
         return np.frombuffer(b"".join(digests), "<u8")
 
-    trained, tested = marks(train), marks(test)
-    return (trained[rows.numpy()], tested) if len(trained) and len(tested) else None
+    trained, tested = marks(train), None if test is None else marks(test)
+    return (trained[rows.numpy()], tested) if len(trained) and (tested is None or len(tested)) else None
+
+
+def _before(home: Home, network: str) -> _RunRows | None:
+    if not exists(home.split):
+        return None
+    values = read_json(home.split, RESULTS_BYTES_MAX, "make it readable", "delete it")
+    found = check(_RunRows, SPLIT.content(values, home.split), home.split, "delete it")
+    return found if found.network == network else None
+
+
+def _unseen(before: _RunRows, trains: NDArray[np.uint64], tests: NDArray[np.uint64]) -> NDArray[np.bool_]:
+    """Marks the test rows that cannot be a former training row. One that still trains is a test row on purpose."""
+    none_is_gone = np.isin(_unpacked(before.trained), trains).all()
+    return np.asarray(np.isin(tests, np.append(_unpacked(before.tested), trains)) | none_is_gone)
+
+
+def scored_rows(home: Home, network: str, trains: NDArray[np.uint64], tests: NDArray[np.uint64]) -> NDArray[np.bool_]:
+    """Marks the test rows on which a run may go on scoring.
+
+    If it has lost most of its earlier ones, the result marks all rows, which `keep_split` refuses.
+    """
+    if (before := _before(home, network)) is None:
+        return np.ones(len(tests), bool)
+    unseen = _unseen(before, trains, tests)
+    return unseen | bool(2 * unseen.sum() <= len(_unpacked(before.tested)))
 
 
 def keep_split(home: Home, network: str, samples: int, digest: str, split: Split | None, *, has_trained: bool) -> None:
@@ -87,20 +113,16 @@ def keep_split(home: Home, network: str, samples: int, digest: str, split: Split
         has_trained: whether the node has taken part in a step of this run.
 
     Raises:
-        ConfigError: if training rows are gone, and other test rows have appeared.
+        ConfigError: if training rows are gone, and other test rows have appeared or the test rows are unknown.
     """
-    now, before, remedy = _RunRows(network=network, samples=samples, digest=digest), None, "delete it"
-    if has_trained and exists(home.split):
-        values = read_json(home.split, RESULTS_BYTES_MAX, "make it readable", remedy)
-        before = check(_RunRows, SPLIT.content(values, home.split), home.split, remedy)
-    before = before if before is not None and before.network == network else None
+    now = _RunRows(network=network, samples=samples, digest=digest)
+    before = _before(home, network) if has_trained else None
     is_split_anew = before is not None and before.samples == samples and before.digest != digest
-    if split is not None and sum(map(len, split)) <= _MARKS_MAX:
+    if split is not None and sum(len(marks) for marks in split if marks is not None) <= _MARKS_MAX:
         trains, tests = split
-        trained, tested = _unpacked((before or now).trained), _unpacked((before or now).tested)
-        has_new_tests = not np.isin(tests, np.append(tested, trains)).all()
-        is_split_anew = has_new_tests and not np.isin(trained, trains).all()
-        marks = {"trained": _packed(np.append(trained, trains)), "tested": _packed(tests)}
+        trained = _unpacked((before or now).trained)
+        is_split_anew = not (np.isin(trained, trains) if tests is None else _unseen(before or now, trains, tests)).all()
+        marks = {"trained": _packed(np.append(trained, trains)), "tested": "" if tests is None else _packed(tests)}
         now = now.model_copy(update=marks)
     if is_split_anew:
         raise ConfigError(

@@ -1,6 +1,6 @@
 """A table's rows in the terms of a schema: checked, split into training and test rows, and encoded for the model."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import blake3
@@ -50,6 +50,12 @@ class SiteTable:
     train_patients: Numbers | None = None
     tests_repeat: bool = False
     copied_tests: NDArray[np.bool_] | None = None
+
+    def with_tests(self, kept: NDArray[np.bool_]) -> SiteTable:
+        """Returns the table with only these test rows, for its scores."""
+        if kept.all():
+            return self
+        return replace(self, test=self.test[kept], patients=None if self.patients is None else self.patients[kept])
 
     @property
     def shares_of_persons(self) -> Numbers:

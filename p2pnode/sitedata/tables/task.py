@@ -21,8 +21,9 @@ from p2pnode.sitedata.evaluation import measures
 from p2pnode.sitedata.evaluation.baseline import train_alone
 from p2pnode.sitedata.evaluation.comparison import Coefficient, Comparison, Models, Scores, compare_scores
 from p2pnode.sitedata.privacy_record import protected_group, read_privacy
-from p2pnode.sitedata.site import Counts, SiteData, Split, data_metadata, scale
+from p2pnode.sitedata.site import Counts, SiteData, data_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.sitedata.spot_check import scored_rows
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import own_intercept, schedule
 from p2pnode.sitedata.tables.doubts import request, unanswered
@@ -36,7 +37,7 @@ from p2pnode.sitedata.tables.regression.site_model import SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of, value_hashes
 from p2pnode.sitedata.tables.sent_rows import SentRows
-from p2pnode.sitedata.wording import Doubt, listed, outcome_names
+from p2pnode.sitedata.wording import Doubt, counted, listed, outcome_names
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.methods import set_mode
@@ -361,10 +362,6 @@ def _drift(rows: Numbers, schema: DataSchema, training: Training) -> list[str]:
     ]
 
 
-def _marks(schema: DataSchema, train: Numbers, test: Numbers) -> Split:
-    return told_apart(value_hashes(train, schema)), told_apart(value_hashes(test, schema))
-
-
 def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     """Read and check the table of a home.
 
@@ -390,8 +387,11 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     by_schema = not private or read_privacy(home)[0].by_schema
     table = load_table(schema, file, test_file, config.decimal, config.encoding, by_schema=by_schema)
     whole, sent = table, None
+    trained, tested = (told_apart(value_hashes(rows, schema)) for rows in (table.train, table.test))
+    scored = scored_rows(home, genesis.first_network.hex(), trained, tested)
+    table = table.with_tests(scored)
     if genesis.training.newton and not genesis.recipe.secure_aggregation:
-        sent = SentRows(schema, table, config.cell_patients_min)
+        sent = SentRows(schema, whole, config.cell_patients_min)
         table = sent.with_scored_tests(table)
         if genesis.left_out_name == config.name:  # It sends no sums in this run, but scores of its training rows.
             table, sent = sent.with_described_rows(table), None
@@ -415,10 +415,15 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     described = quantities(table.train if sent is None else table.train[sent.described], schema)
     opening = scale(home, genesis, [one.name for one in schema.quantities], described, use)
     notes = [*table.notes, *_drift(table.train, schema, genesis.training)]
+    if not scored.all():
+        notes.append(
+            f"the scores of this run lack {counted(int((~scored).sum()), 'new test row')}, because training rows have "
+            "been changed or deleted since it began"
+        )
     if sent is not None and genesis.left_out is None:
         notes += sent.notes(has_estimates=genesis.has_estimates)
     site = SiteData(home, genesis, Counts(table.samples, len(table.train), len(table.test)), digest, notes, opening)
-    site.marks = partial(_marks, schema, whole.train, whole.test)
+    site.marks = lambda: (trained, tested[scored])
     if table.tests_are_copies:
         site.cohort = summarize(schema, whole.train, whole.test[:0], table.samples // 2)
     else:

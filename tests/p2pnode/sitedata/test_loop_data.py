@@ -6,12 +6,13 @@ import numpy as np
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate
+from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, default_collate
 
 import p2pnode
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.sitedata.loop_data import LoopData
+from p2pnode.sitedata.spot_check import keep_split
 from tests.p2pnode.sitedata import test_own_data
 from tests.p2pnode.sitedata.test_own_data import X, Y, checked, frame, net, spoiled
 from tests.raising import raises
@@ -165,3 +166,17 @@ def test_script_with_other_units_is_named_at_its_peer(init, recipe):
     with ThreadPoolExecutor() as pool:
         found, _ = pool.map(findings, init(f"--recipe={recipe}", "--steps=2"), (X, 255 * X))
     assert found == ["the features of b are about 260 in size, and those of this site about 1"]
+
+
+@pytest.mark.parametrize("form", [lambda rows: X[rows], lambda rows: Subset(TensorDataset(X, Y), rows)])
+def test_restarted_script_may_reorder_and_add_rows_but_not_lose_any(init, form):
+    def start(rows):
+        data = LoopData(form([*rows]))
+        site = data.at_site(home, Genesis.load(home.genesis), NodeConfig.load(home.config), personal=False)
+        keep_split(home, "ab", len(data), site.digest, site.marks(), has_trained=True)
+
+    home, _ = init()
+    for rows in range(10), reversed(range(10)), range(12):
+        start(rows)
+    with raises("data.split-changed"):
+        start(range(1, 14))

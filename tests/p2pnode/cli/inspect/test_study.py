@@ -357,6 +357,16 @@ def test_homes_of_earlier_releases_say_that_they_have_no_table(copied, tmp_path)
             report.make(place, csv=tmp_path / "t.csv")
 
 
+def test_restart_after_corrections_and_new_rows_scores_only_on_earlier_test_rows(copied):
+    _, _, (_, home, _) = copied
+    before = task_of(home).test.tensors[0].tolist()
+    corrected = rows_of(1).assign(age=lambda rows: rows.age + (rows.index < 20))
+    for rows in corrected, corrected[3:], pd.concat([corrected[3:], rows_of(1, seed=1)]):
+        rows.to_csv(home.path / "rows.csv", index=False)
+        make(home)
+        assert all(row in before for row in task_of(home).test.tensors[0].tolist())
+
+
 def test_finished_run_keeps_its_table_when_the_rows_change_and_another_run_begins(copied):
     folder, genesis, homes = copied
     home, before = homes[0], groups_of(homes[0], genesis)
