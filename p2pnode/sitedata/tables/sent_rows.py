@@ -48,7 +48,7 @@ class SentRows:
         kept = np.isin(value_hashes(table.test, self._schema), summed)
         if not kept.any() or not Patients.of(table.patients, len(kept), self._least).is_small(~kept):
             return table
-        return replace(table, test=table.test[kept], patients=None if table.patients is None else table.patients[kept])
+        return table.with_tests(kept)
 
     def with_described_rows(self, table: SiteTable) -> SiteTable:
         """Returns the table with only the `described` training rows."""
@@ -62,14 +62,14 @@ class SentRows:
         if kept.any():
             patients = Patients.of(None if self._patients is None else self._patients[kept], len(inputs), self._least)
             blur = Blur.of(self._schema, self._rows[kept], patients, inputs)
-        return SiteModel(self._schema, scaler, inputs, labels, blur)
+        return SiteModel(self._schema, scaler, inputs, labels, blur, self._sendable.hidden[kept])
 
     def site_study(self, *, is_in_doubt: bool) -> SiteStudy:
         return SiteStudy(self._schema, self._rows, self._patients, self._sendable, is_in_doubt)
 
     def notes(self, *, has_estimates: bool) -> Iterator[str]:
         """Tells the owner which rows do not count, and why."""
-        study, _, complete, cause = self._sendable
+        study, _, complete, _, cause = self._sendable
         withheld = {
             "the estimates lack": (complete & ~study).sum() * has_estimates,
             "the model lacks": (~self._modelled).sum(),

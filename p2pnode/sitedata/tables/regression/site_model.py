@@ -24,7 +24,7 @@ from p2pnode.sitedata.tables.regression.likelihoods import (
     Outcome,
     given_intercepts,
 )
-from p2pnode.sitedata.tables.regression.small_cells import Patients
+from p2pnode.sitedata.tables.regression.small_cells import Mask, Patients
 from p2pnode.sitedata.tables.rows import inputs_of, target_of
 
 _BLURRED_MIN = 3
@@ -102,6 +102,8 @@ class SiteModel:
     Args:
         features, labels: as `rows.features` and `rows.labels` give them for this scaler.
         blur: hides small cells in the information matrix. A matrix that stays at the site, or is masked, needs none.
+        hidden: the rows of which only the total outcome counts. Their likelihood is that of this total: their own,
+            divided by the one with intercepts that fit the total. Which row has which outcome cancels in that ratio.
     """
 
     def __init__(
@@ -111,12 +113,18 @@ class SiteModel:
         features: NDArray[np.floating],
         labels: NDArray[np.number],
         blur: Blur | None = None,
+        hidden: Mask | None = None,
     ) -> None:
         self._x, self._blur = np.ones((len(features), features.shape[1] + 1)), blur
         self._x[:, :-1] = features
         if not len(features):  # One row of zeros makes all sums 0.
             self._x, labels = np.zeros((1, self._x.shape[1])), np.zeros((1, *labels.shape[1:]))
-        self._outcome = _outcome(schema, scaler, labels.astype(np.float64))
+        truth = labels.astype(np.float64).reshape(len(labels), -1)
+        self._hidden: tuple[Mask, Outcome] | None = None
+        if hidden is not None and hidden.any():
+            truth[hidden, 0] = np.sort(truth[hidden, 0])  # So not even a rounding error tells whose they are.
+            self._hidden = hidden, _outcome(schema, scaler, truth[hidden])
+        self._outcome = _outcome(schema, scaler, truth)
         if schema.loss == "cox":  # Only differences between rows count, and large means would cost precision.
             self._x[:, :-1] -= self._x[:, :-1].mean(axis=0)
 
@@ -135,7 +143,7 @@ class SiteModel:
         """Returns the ratio of the residuals' variance to the one that the likelihood assumes."""
         fitted = self._at(point)
         assumed = sum(float(fitted.weights(output, output).sum()) for output in range(self._outcome.outputs))
-        return float(np.square(fitted.residuals).sum()) / assumed if assumed > 0 else 1.0
+        return float(np.square(fitted.residuals).sum()) / assumed if assumed > 0 and self._hidden is None else 1.0
 
     def without_blur(self) -> Self:
         """Returns the same likelihood with its exact matrix, which must stay at the site."""
@@ -144,12 +152,18 @@ class SiteModel:
         return exact
 
     def _at(self, point: Numbers) -> Fitted:
-        return self._outcome.at(self._x @ point.reshape(self._outcome.outputs, -1).T)
+        fitted = self._outcome.at(predictors := self._x @ point.reshape(self._outcome.outputs, -1).T)
+        if self._hidden is None:
+            return fitted
+        rows, outcome = self._hidden
+        given_total, residuals = outcome.with_intercepts(predictors[rows]), fitted.residuals.copy()
+        residuals[rows] -= given_total.residuals
+        return Fitted(fitted.log_likelihood - given_total.log_likelihood, residuals, fitted.weights)
 
 
 def _outcome(schema: DataSchema, scaler: Scaler, labels: Numbers) -> Outcome:
     """Undoes the scaling of counts and events, so that the information is that of the true rows."""
-    columns: Sequence[Numbers] = list(labels.reshape(len(labels), -1).T)
+    columns: Sequence[Numbers] = list(labels.T)
     if classes := target_of(schema).classes:
         return Classes(columns[0].astype(np.intp), len(classes))
     if schema.loss == "cox":

@@ -7,6 +7,7 @@ from benchmarks.estimates.in_process import scaler_of, site_study, statements_of
 from benchmarks.estimates.tables import KINDS, outcome_of, table_of
 from p2pnode.config.newton import coefficients_of
 from p2pnode.sitedata.statistics import Scaler, combine, report
+from p2pnode.sitedata.tables.regression.model_fit import fit_in_one_place
 from p2pnode.sitedata.tables.regression.sendable import sendable_rows
 from p2pnode.sitedata.tables.regression.site_model import Blur, SiteModel
 from p2pnode.sitedata.tables.regression.small_cells import Patients
@@ -108,15 +109,16 @@ def test_no_sum_and_no_difference_of_two_sums_has_a_small_category():
     for seed in range(150):
         table, patients = small_site(seed)
         trains = (patients % 4 > 0) | (seed % 3 == 0)
-        study, model, *_ = sendable_rows(table.schema, table.rows, table.patients, 3, trains)
+        study, model, _, hidden, _ = sendable_rows(table.schema, table.rows, table.patients, 3, trains)
         values = [*table.rows[:, :3].T, np.isnan(table.rows[:, 3]), np.zeros(len(trains))]
-        if table.kind != "linear":
-            values.append(table.rows[:, -1] > 0 if table.schema.loss else table.rows[:, -1])
-        cells = [cells == value for cells in values for value in np.unique(cells)]
-        if table.schema.loss:
-            cells = [cell for cell in cells if not np.array_equal(cell, table.rows[:, -1] == 0)]
-        for kept in study, model, study ^ model:
-            assert not [cell for cell in cells if 0 < len(set(patients[kept & cell])) < 3], seed
+        columns, outcome = [cells == value for cells in values for value in np.unique(cells)], table.rows[:, -1]
+        outcomes = [outcome > 0] if table.schema.loss else [outcome == label for label in range(3)]
+        outcomes *= table.kind != "linear"
+        shown = [cell for cell in outcomes if not (cell & hidden).any()] + [np.isin(outcome, outcome[hidden])] * (
+            not table.schema.loss
+        )
+        for kept, cells in (study, outcomes), (model, shown), ((study ^ model) & model.any(), shown):
+            assert not [cell for cell in columns + cells if 0 < len(set(patients[kept & cell])) < 3], seed
         assert not (model & ~trains).any()
         differing += study.any() and model.any() and (study ^ model).any()
     assert differing > 30
@@ -144,6 +146,47 @@ def test_nothing_that_a_site_sends_depends_on_a_withheld_patient(kind, lone, tes
         )
 
     assert sent(0.3) == sent(-1.7)
+
+
+def sent_model(table, trains):
+    loaded, scaler = site_table(table, trains, tests_all=trains.all()), Scaler((0.0, 1.0), (1.0, 1.0))
+    scaler = scaler if table.kind == "poisson" else Scaler((0.0,), (1.0,))
+    parts = (encode(loaded.train, table.schema, scaler) for encode in (features, labels))
+    return SentRows(table.schema, loaded, 3).site_model(scaler, *parts)
+
+
+@pytest.mark.parametrize("kind", ["logistic", "poisson"])
+def test_rare_outcome_biases_neither_the_risks_nor_the_slope(kind):
+    """Most sites have fewer than three events. Odd seeds train on all rows, and some cells are empty."""
+    slopes = []
+    for seed in range(30):
+        random, sites, events = np.random.default_rng(seed), [], 0
+        for rows in 500, *[80] * 8:
+            dose, trains = random.normal(size=rows), (np.arange(rows) < 0.75 * rows) | bool(seed % 2)
+            (outcome,) = outcome_of(kind, dose - 4, random)
+            dose[:3] = np.nan
+            table = table_of("", kind, np.zeros(rows), {"dose": dose}, [outcome])
+            sites.append(sent_model(table, trains))
+            events += outcome[trains].sum()
+        fit = fit_in_one_place(table.schema, sites, np.zeros(3 if kind == "poisson" else 6, np.float32))
+        predictors = np.concatenate([site._x @ fit.point for site in sites])
+        assert fit.has_converged, seed
+        expected = np.exp(predictors) / (1 + np.exp(predictors) * (kind == "logistic"))
+        assert expected.sum() == pytest.approx(events, abs=0.6), seed  # A term without events keeps a low risk.
+        slopes.append(fit.point[0])
+    assert np.mean(slopes) == pytest.approx(1, abs=0.1)
+
+
+@pytest.mark.parametrize("kind", ["logistic", "multinomial", "poisson"])
+def test_sums_do_not_say_who_has_a_rare_outcome(kind):
+    def sent(patient):
+        outcome = (np.arange(60) >= 40) * (kind == "multinomial") * 2
+        outcome[patient] = 1
+        table = table_of("", kind, np.zeros(60), {"dose": np.linspace(-2, 2, 60)}, [outcome])
+        site, point = sent_model(table, np.ones(60, bool)), np.linspace(-1, 1, coefficients_of(table.schema))
+        return np.hstack([*site.gradient(point, 0 * point), *site.information(point), site.dispersion(point)]).tolist()
+
+    assert sent(3) == sent(20)
 
 
 @pytest.mark.parametrize("kind", KINDS)
