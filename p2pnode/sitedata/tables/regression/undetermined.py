@@ -21,14 +21,17 @@ def undetermined_terms(
     """Returns the indices, by class and then by term, of the model's coefficients that are no estimate of an effect.
 
     The training rows may leave a coefficient open. Or the study has found that no site can compare it within its own
-    rows: the model's coefficient then only tells the sites apart.
+    rows: the model's coefficient then only tells the sites apart. And all are none if the model has trained on a
+    table that its owner has yet to correct or confirm.
 
     Args:
         trusts_pooled: whether the pooled fit decides that alone, which lets one liar mark any term.
     """
     terms, outputs = model_terms(schema, scaler), model_shape(schema)[0]
     found = fit.undetermined(contrasts(schema, terms, outputs)).reshape(outputs, -1)
-    if study is not None and (indices := uncompared(study, trusts_pooled=trusts_pooled)):
+    if study is not None and any(site.in_doubt for site in study.sites.values()):
+        found[:] = True
+    elif study is not None and (indices := uncompared(study, trusts_pooled=trusts_pooled)):
         studied = np.flatnonzero([term.is_studied for term in terms] * outputs)
         # The study has no empty cells, so it says nothing about their terms.
         found.flat[[at for at in studied[indices] if not terms[at % len(terms)].is_of_empty_cells]] = True
@@ -70,7 +73,8 @@ def notes_on_model(schema: DataSchema, scaler: Scaler, outcome: ModelOutcome) ->
         notes.append(
             f"the data cannot tell the effect of {terms_in_words(named)}, so the model's coefficients for them are no "
             "estimates. Such a term follows from other columns, is compared within no site, or separates the outcomes. "
-            "Remedy: none for predictions; else ignore a column, or merge categories"
+            "While a site's table is in doubt, no term has an estimate. Remedy: none for predictions; else ignore a "
+            "column, merge categories, or answer the doubt"
         )
     if named := [terms[index % len(terms)] for index in outcome.held]:
         notes.append(

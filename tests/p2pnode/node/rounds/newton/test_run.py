@@ -228,6 +228,7 @@ def test_doubted_tables_count_in_no_estimate_until_their_owners_confirm_them(cal
     found = read_estimates(homes[0])
     assert [(site["rows"], site["in_doubt"]) for site in found["sites"]] == [(0, 300), (300, 0), (0, 300), (300, 600)]
     assert "lack 600 rows that look unfit" in found["notes"][0]
+    assert {one.odds_ratio for one in TableModel.load(homes[1].model).coefficients()} == {None}
 
     homes[0].config.write_text('confirm = ["Weight"]\n' + homes[0].config.read_text())
     change(homes, steps=18)
