@@ -7,6 +7,9 @@ of the same members share an honest one. A run with other members is refused, un
 
 Fresh masks do not hide a repetition, and neither does another seed: a small site takes all its rows in each batch,
 and the proposer chooses the batch. So a run counts as a repetition unless its first model is known to differ.
+
+With Newton's method, no model is different enough. The gradients add up to 0 at its end, and its matrices give their
+sum at any other model.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -39,6 +42,7 @@ class Sums(Settings):
         summed: the names in a round's sum, by the number of rounds before it. A round is left out if it has the same
             names as the last one, or if this member has not voted in it.
         masked: false if the members could read each of these updates.
+        newton: whether the run fits its model by Newton's method.
     """
 
     seed: int
@@ -46,18 +50,24 @@ class Sums(Settings):
     members: list[str]
     summed: dict[str, list[str]]
     masked: bool = True
+    newton: bool = False
 
     @classmethod
     def of(cls, genesis: Genesis) -> Sums:
         """Returns the record of a run in whose sums no member is missing."""
         training, names = genesis.training, [member.name for member in genesis.members]
         model = training.task if training.model is None else training.model.start
-        masked = genesis.recipe.secure_aggregation
-        return cls(seed=genesis.seed, model=model, members=names, summed={"0": names}, masked=masked)
+        masked, newton = genesis.recipe.secure_aggregation, bool(training.newton)
+        return cls(seed=genesis.seed, model=model, members=names, summed={"0": names}, masked=masked, newton=newton)
 
     def at(self, step: int) -> list[str]:
         """Returns the names in the sum of this step. The list is empty if the member had not voted by then."""
         return self.summed.get(str(max((int(one) for one in self.summed if int(one) <= step), default=0)), [])
+
+    def last(self) -> Sums:
+        """Returns the record of the last sum alone, which may have members that joined during the run."""
+        names = self.at(max(map(int, self.summed), default=0))
+        return self.model_copy(update={"members": sorted({*self.members, *names}), "summed": {"0": names}})
 
 
 def has_only_masks(genesis: Genesis) -> bool:
@@ -125,11 +135,16 @@ def _refusal(earlier: Iterable[Sums], genesis: Genesis) -> Iterator[Finding]:
         yield Finding(
             "masks.same-start",
             "bad",
-            f"an earlier run may have trained from the same model as this one, and {cause}. The difference of their "
-            "sums would reveal updates in spite of the masks",
-            "keep the sites and the f of that run, or begin with the model of its last round, as by `p2pnode next "
-            "propose --continue`",
+            f"an earlier run may have had sums that are comparable with this one's, and {cause}. Their "
+            "difference would reveal updates in spite of the masks",
+            f"keep the sites and the f of that run; or add or remove at least {_enough(genesis)} sites at once, which "
+            "hide each other; or add --no-secure-aggregation, if all members may read each site's updates",
         )
+
+
+def _enough(genesis: Genesis) -> int:
+    """Returns by how many members two sums must differ to hide each of them. The new sum may lack f members."""
+    return masked_sum_min(genesis.f, genesis.resolved_recipe.collusion) + genesis.f
 
 
 def _objection(earlier: Sums, genesis: Genesis) -> str | None:
@@ -144,13 +159,15 @@ def _objection(earlier: Sums, genesis: Genesis) -> str | None:
 
 def _repeated(known: Mapping[str, Sums], genesis: Genesis) -> Iterator[Sums]:
     """Yields the records of other runs from whose first sum that of this network may differ by only a few updates."""
-    own, least = Sums.of(genesis), masked_sum_min(genesis.f, genesis.resolved_recipe.collusion)
+    own = Sums.of(genesis)
     for run, one in () if genesis.first_step else known.items():
         # With equal seeds, the drawn weights that two models have in common may be equal.
         is_alike = one.model == own.model or (one.seed == own.seed and genesis.training.scaling is None)
-        is_near = len(set(one.at(0)) ^ set(own.members)) < least + genesis.f  # The new sum may lack f members.
-        if not run.startswith(genesis.first_network.hex()) and one.at(0) and is_alike and is_near:
-            yield one
+        is_fitted = genesis.training.is_of_tables if one.newton else own.newton and one.model == genesis.training.task
+        sums = one if is_alike else one.last()
+        is_near = len(set(sums.at(0)) ^ set(own.members)) < _enough(genesis)
+        if not run.startswith(genesis.first_network.hex()) and sums.at(0) and (is_alike or is_fitted) and is_near:
+            yield sums
 
 
 def _known(runs: Runs, used: Collection[bytes]) -> dict[str, Sums]:

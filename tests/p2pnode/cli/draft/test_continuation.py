@@ -242,3 +242,18 @@ def test_masked_run_repeats_the_sum_if_the_earlier_one_trained_on_from_its_start
     terms = propose(homes[0], "--continue")
     assert codes(homes[1], terms) == ["start.certified"]
     assert [repeated_sum(Runs(home), terms.draft, ()) for home in homes[:2]] == [[*"abc"] if waits else None] * 2
+
+
+def test_masked_fit_by_newton_goes_on_with_few_other_sites_only_without_masks(
+    call, tmp_path, monkeypatch, propose, rejected
+):
+    """At the fitted model the gradients add up to 0, so the next sum would be the newcomer's."""
+    monkeypatch.chdir(tmp_path)
+    files = [f"--table={add_rows(tmp_path / f'{seed}.csv', seed, 200)}" for seed in (1, 2, 3)]
+    options = "--target=ill", "--ignore=days", "--no-compare", "--secure-aggregation"
+    assert call("init", "net", *places("abc"), *files, *options)[0] == 0
+    train(homes := homes_in(tmp_path / "net", "abc"))
+    for more in ["--continue"], ["--continue", "--no-newton"], []:
+        assert "[masks.same-start]" in rejected("next", "propose", homes[0].path, "--add=d", *more)
+    for more in ["--add=d,e,f"], ["--add=d", "--no-secure-aggregation"], []:
+        assert codes(homes[1], propose(homes[0], "--continue", *more)) == ["start.certified"]
