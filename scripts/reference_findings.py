@@ -80,9 +80,8 @@ _BLOCKS: list[str | list[Row]] = [
             "noise](membership.md#what-a-change-may-weaken)",
         ),
         (
-            "privacy.schema",
             "privacy.unscaled",
-            "a [private schema](privacy.md#private-tables) has the founder's categories, or lacks a scale",
+            "a [private schema](privacy.md#private-tables) lacks a scale",
         ),
         ("privacy.new-key", "privacy.forgotten", "a home does not count all earlier steps of its site"),
         (

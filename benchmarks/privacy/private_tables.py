@@ -15,11 +15,12 @@ from benchmarks.accuracy.hospitals import SITES
 from benchmarks.app import AsJson, app, report, tracked
 from benchmarks.support.networks import NO_LOG, temporary_homes
 from p2pnode.cli.console import people
-from p2pnode.cli.draft.data_options import Data
+from p2pnode.cli.draft.data_options import Data, inferred_schema
 from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.config.settings.table import choose
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.schema_file import schema_text
 
 HOSPITALS = Data(
     target="num>0",
@@ -88,6 +89,15 @@ def _split(files: Sequence[Path], layout: Data, seed: int, folder: Path) -> Data
     return replace(layout, table=trained, test_table=tested)
 
 
+def _with_public_schema(data: Data) -> Data:
+    """The categories of published tables are common knowledge. Each column may have empty cells, or other values."""
+    assert data.table
+    schema, file = inferred_schema(data.table, data), data.table[0].with_name("schema.toml")
+    columns = (one.model_copy(update={"indicator": True, "other": bool(one.categories)}) for one in schema.columns)
+    file.write_text(schema_text(schema.model_copy(update={"columns": tuple(columns)})), encoding="utf-8")
+    return Data(table=data.table, test_table=data.test_table, schema=file)
+
+
 def _run(data: Data, privacy: float | None, f: int, seed: int) -> tuple[str, float, float | None]:
     """The measure's name, its value and the slope, of real nodes in this process. The genesis is that of `init`."""
     import torch
@@ -100,6 +110,7 @@ def _run(data: Data, privacy: float | None, f: int, seed: int) -> tuple[str, flo
 
     torch.set_num_threads(1)
     with people.capture():
+        data = data if privacy is None else _with_public_schema(data)
         draft = draft_network(choose(privacy=privacy, seed=seed), f, data, sites=len(data.table or ()))
     settings = {"device": "cpu", "threads": 1, "compare": False}
 

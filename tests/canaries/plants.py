@@ -91,11 +91,11 @@ def plant(chance: random.Random, top, name, kind, holder):
     rows = [[round(chance.gauss(0, 1), 3) for _ in COLUMNS] for _ in range(ROWS)]
     rows[place := chance.randrange(ROWS)] = canaries["row"]
     if kind == "table":
-        lines = [",".join([*COLUMNS, "ward", "ill"])]
+        lines = [",".join([*COLUMNS, "sex", "ill"])]
         for number, row in enumerate(rows):
-            ward = canaries["cell"] if number == place else chance.choice(("north", "south"))
+            sex = canaries["cell"] if number == place else chance.choice(("female", "male"))
             ill = "yes" if row[0] + chance.gauss(0, 2) > 0 else "no"
-            lines.append(",".join([*(f"{one:.6f}" for one in row), ward, ill]))
+            lines.append(",".join([*(f"{one:.6f}" for one in row), sex, ill]))
         data.write_text("\n".join([*lines, ""]))
     else:
         np.savez(data, np.float32(rows), np.float32([canaries["attribute"]]))

@@ -23,7 +23,7 @@ PLACES = ["--address=a=127.0.0.1:7001", "--address=b=127.0.0.1:7002"]
 
 @pytest.fixture
 def private(call, tmp_path, monkeypatch):
-    """Creates a private network in which b has a tenth of a's rows. Returns what it printed."""
+    """Creates a private network in which b has a tenth of a's rows."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(data_options, "token_bytes", bytes)
     for name, count in ("a", 400), ("b", 40):
@@ -31,7 +31,6 @@ def private(call, tmp_path, monkeypatch):
         (tmp_path / f"{name}.csv").write_text("\n".join(["age,dose,ill", *rows]))
     code, _, err = call("init", "net", *PLACES, "--table=a.csv", "--table=b.csv", "--target=ill", "--privacy=1")
     assert code == 0, err
-    return err
 
 
 def site(tmp_path, name):
@@ -39,9 +38,9 @@ def site(tmp_path, name):
     return home, Genesis.load(home.genesis), NodeConfig.load(home.config)
 
 
-def test_private_tables_get_noisy_statistics_that_each_ledger_pays_once(private, tmp_path):
+@pytest.mark.usefixtures("private")
+def test_private_tables_get_noisy_statistics_that_each_ledger_pays_once(tmp_path):
     training = site(tmp_path, "a")[1].training
-    assert "[privacy.schema]" in private
     assert not training.opens
     assert training.data.columns[0].centre == pytest.approx(70, abs=20)
     assert all(one.indicator and not one.codes for one in training.data.columns)
@@ -61,6 +60,19 @@ def test_founder_repeats_its_scales_and_pays_for_each_offer_of_other_ones(tmp_pa
         values = draft_network(choose(privacy=privacy), 0, data, sites=2, key=key).values
         pay_for_scales(home, genesis_of(values, [member.model_dump() for member in genesis.members]))
     assert len(read_privacy(home)[0].scales) == 2
+
+
+def test_no_cell_of_one_row_shows_in_an_inferred_private_schema(call, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rows, found = [f"{50 + i * 7 % 40 + i / 1000},{('female', 'male')[i % 2]},{i % 3 % 2}" for i in range(400)], []
+    for at, row in enumerate(["60,male,1", ",MALE,1", "60,rare,1", "-999,male,1", "refused,male,1", "60,x,1"]):
+        (tmp_path / "a.csv").write_text("\n".join(["age,sex,ill", row, *rows]))
+        code, _, err = call("init", f"net{at}", PLACES[0], "--table=a.csv", "--target=ill", "--privacy=3")
+        assert ("give it as --schema" in err) == bool(code) == (at > 2), err
+        if not code:
+            schema = Genesis.load(Home(tmp_path / f"net{at}" / "a").genesis).training.data
+            found.append([one.model_dump() | {"centre": 0, "scale": 0} for one in schema.row_columns])
+    assert found[0] == found[1] == found[2]
 
 
 def test_table_that_is_too_small_for_noisy_scales_is_refused(rejected, tmp_path, monkeypatch):
