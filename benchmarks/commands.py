@@ -28,6 +28,7 @@ MODULES = (
     "benchmarks.overhead.large_model",
     "benchmarks.attacks.limits",
     "benchmarks.speed.link",
+    "benchmarks.papers.monna",
     "benchmarks.speed.local_sgd",
     "benchmarks.overhead.loops",
     "benchmarks.privacy.marks",
