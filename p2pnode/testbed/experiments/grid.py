@@ -216,6 +216,7 @@ class TrialSettings(_Shared):
         values: dict[str, Any] = {
             **self.model_dump(),
             **{name: value or None for name, value in shared.items() if isinstance(value, bool)},  # keeps earlier keys
+            "balance": shared["balance"],  # False is a choice, since a task may balance by default.
             "options": options,
             "attack": attack if byzantine else (),
             "schedule": self.schedule or (RUSHING_SCHEDULE if byzantine else "random"),

@@ -233,3 +233,9 @@ def test_every_example_is_valid_and_named_like_its_file(file, tmp_path):
     found = read(file, {"data_dir": str(tmp_path)})
     assert found.name == file.stem
     assert found.trials
+
+
+@pytest.mark.parametrize(("chosen", "balances"), [({}, True), ({"balance": False}, False)])
+def test_trial_balances_by_default_unless_it_refuses(chosen, balances):
+    settings = {"task": "digits", "recipe": "consensus", "nodes": 5, "f": 1, "alpha": 0.5, **chosen}
+    assert TrialSettings.model_validate(settings).trial().training().balance == balances
