@@ -121,8 +121,8 @@ class AttackContext:
         return replace(self._with_vectors(lambda vectors: vectors[..., place]), basis=self.layers.part(place))
 
     def _with_vectors(self, change: Callable[[Tensor], Tensor]) -> AttackContext:
-        own, centre = (None if one is None else change(one) for one in (self.own, self.centre))
-        return replace(self, honest=change(self.honest), own=own, centre=centre, shapes=())
+        own, centre, model = (None if one is None else change(one) for one in (self.own, self.centre, self.model))
+        return replace(self, honest=change(self.honest), own=own, centre=centre, model=model, shapes=())
 
 
 def through_numpy(change: Callable[[NDArray[Any]], NDArray[Any]], vectors: Tensor) -> Tensor:
