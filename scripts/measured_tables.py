@@ -14,23 +14,21 @@ from typing import NamedTuple
 from benchmarks.attacks import worst_cases
 from benchmarks.headline import byzfl_attacks, cifar
 from benchmarks.headline import table as headline
-from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, UNDEFENDED
+from benchmarks.headline.byzfl_grid import BYZFL
+from benchmarks.headline.workload import ABSENT
 from benchmarks.quality.attacked import BALANCED, CALM, MASKED, Grid, SeedRuns
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.network import LOCAL_STEPS
-from benchmarks.quality.results import MEASURED, Result, Results, Run
+from benchmarks.quality.results import MEASURED, Results
 from benchmarks.quality.training import share_closed
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.testbed.attacks.registry import WORST
-from p2pnode.testbed.experiments.grid import NO_ATTACK
 
 ROOT = Path(__file__).resolve().parents[1]
 
 _SHORT_RUNS = MEASURED / "under-attack.jsonl"
 
-SEARCHED = MEASURED / "ordinary-sites.jsonl"
-
-_FORMER_RULE, _FORMER_TRIMMED = "judged-huber-mean of 1.2.0", "judged-trimmed-mean of 1.2.0"
+SEARCHED = headline.STORED
 
 _ACCURACIES, _LOSSES = ("mlp", "text", "lora", "sgd", "cnn"), ("table", "vae", "gpt")
 
@@ -104,26 +102,18 @@ def _long_runs(networks: Mapping[str, _Column]) -> str:
     return _markdown(["accuracy (loss)", *(f"`{workload}`" for workload in LONG_WORKLOADS)], rows)
 
 
-def _network(name: str) -> str:
-    if name.startswith(BYZFL):
-        return "ByzFL's most robust rule, with a trusted server"
-    return {UNDEFENDED: "plain averaging, undefended", ALONE: "one site alone"}.get(name, f"`{name}`")
-
-
 def _headline() -> str:
-    def cells(row: headline.Row) -> list[str]:
-        return [
-            _network(row.network),
-            _with_loss(row.all_honest, row.all_honest_loss),
-            _with_loss(row.fifth_absent, row.fifth_absent_loss),
-            _with_loss(row.false_labels, row.false_labels_loss),
-            _with_loss(row.fifth_attacks, row.fifth_attacks_loss),
-            "–" if row.on_real_nodes is None else _with_loss(row.on_real_nodes, row.on_real_nodes_loss),
-        ]
+    def percent(value: float | None) -> str:
+        return "–" if value is None else f"{value:.0f} %" if math.isfinite(value) else "ruined"
 
-    attacked = "one has false labels", "worst attack", "the same on real nodes"
-    head = "accuracy (loss)", "all honest", "one is absent", *attacked
-    return _markdown(head, map(cells, headline.rows(Results(headline.STORED, read_only=True))))
+    def cells(row: headline.Row) -> list[str]:
+        name = re.sub(r"^(consensus|trimmed)", r"`\1`", row.network)
+        name = "ByzFL's most robust rule, with a trusted server" if name.startswith(BYZFL) else name
+        attacked = percent(row.attacked) if row.attacked_loss is None else _with_loss(row.attacked, row.attacked_loss)
+        return [name, percent(row.all_honest), attacked, percent(row.on_real_nodes)]
+
+    head = "accuracy (loss)", "all honest", "worst attack", "on real nodes"
+    return _markdown(head, map(cells, headline.rows(Results(SEARCHED, read_only=True))))
 
 
 def _attacks_of_byzfl() -> str:
@@ -133,19 +123,6 @@ def _attacks_of_byzfl() -> str:
 
     rows = byzfl_attacks.rows(Results(byzfl_attacks.STORED, read_only=True))
     return _markdown(["accuracy (loss)", "`Aggregator`", "plain mean"], map(cells, rows))
-
-
-def _resnet() -> str:
-    known, rounds = Results(cifar.STORED, read_only=True), (100, 200, 300, 400)
-
-    def cells(run: Run, result: Result) -> list[str]:
-        name = "all honest" if run.column == NO_ATTACK else f"`{run.column}`"
-        name += f", with `--lr-cooldown {cifar.COOLDOWN}`" * (run.workload == cifar.COOLED)
-        curve = {steps // LOCAL_STEPS: f"{100 * score:.0f} %" for steps, score in result.curve or ()}
-        return [name, *(curve[one] for one in rounds), f"{100 * result.score:.1f} % ({result.loss:.2f})"]
-
-    head = "accuracy (loss) after round", *map(str, (*rounds, cifar.ROUNDS))
-    return _markdown(head, (cells(run, known.require(run)) for run in cifar.runs()))
 
 
 def _lenet() -> str:
@@ -160,10 +137,10 @@ def _searched() -> str:
 
     def cells(grid: Grid, network: str) -> list[str]:
         name = f"{network} {WORST}"
-        seeds = [SeedRuns(grid, Path(), run.seed, known) for run in known if run == grid.run(name, run.seed)]
+        seeds = [SeedRuns(grid, None, run.seed, known) for run in known if run == grid.run(name, run.seed)]
 
-        def scores(name: str, rule: str | None = None) -> list[float]:
-            return [known.require(one.key(name)._replace(rule=rule or one.key(name).rule)).score for one in seeds]
+        def scores(name: str) -> list[float]:
+            return [one.result(name).score for one in seeds]
 
         def with_share(worst: Sequence[float]) -> str:
             return f"{100 * fmean(worst):.1f} % ({100 * fmean(map(share_closed, worst, alone, marks)):.0f})"
@@ -174,11 +151,10 @@ def _searched() -> str:
         return [
             ", ".join([f"`{grid.workload}`", *(words for words, applies in variants.items() if applies)]),
             *(f"{100 * fmean(each):.1f} %" for each in (alone, marks, scores(f"{network} {CALM}"))),
-            "–" if network == BALANCED else with_share(scores(name, _FORMER_TRIMMED if is_trimmed else _FORMER_RULE)),
             with_share(scores(name)),
         ]
 
-    head = "accuracy (share)", "one site alone", "two-site mark", "all honest", "attacked, in 1.2.0", "attacked"
+    head = "accuracy (share)", "one site alone", "two-site mark", "all honest", "attacked"
     grids = worst_cases.stored_grids(known).items()
     rows = (cells(grid, one) for grid, names in grids for one in ("default", BALANCED) if f"{one} {WORST}" in names)
     return _markdown(head, rows)
@@ -186,7 +162,6 @@ def _searched() -> str:
 
 TABLES: dict[str, Callable[[], str]] = {
     "headline": _headline,
-    "ResNet": _resnet,
     "LeNet": _lenet,
     "searched": _searched,
     "attacks of ByzFL": _attacks_of_byzfl,
@@ -195,8 +170,7 @@ TABLES: dict[str, Callable[[], str]] = {
         {
             "one site alone": _Column("alone"),
             "`consensus` with secure aggregation": _Column("default", MASKED),
-            "`trimmed`, with its judge of 1.2.0": _Column("default", "trimmed", rule=_FORMER_TRIMMED),
-            "with `rotated-trimmed-mean`, as under slices": _Column("default", "trimmed", rule=ROTATED),
+            "`trimmed` with `rotated-trimmed-mean`, as under slices": _Column("default", "trimmed", rule=ROTATED),
             "undefended": _Column("undefended", MASKED),
         },
     ),

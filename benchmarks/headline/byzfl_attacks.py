@@ -1,6 +1,6 @@
 """Runs each attack of ByzFL, by its own code, against `p2pnode.Aggregator` and against ByzFL's plain mean.
 
-Four honest sites train the README's task. The rule gets their updates through its public interface alone.
+Four honest sites train `examples/non_iid.py`. The rule gets their updates through its public interface alone.
 """
 
 import copy
@@ -18,8 +18,7 @@ from torch import Tensor, nn
 
 import p2pnode
 from benchmarks.app import AsJson, app, report, tracked
-from benchmarks.headline.networks import SEEDS, Setting
-from benchmarks.headline.workload import with_flipped_labels
+from benchmarks.headline.workload import SEEDS, Setting, with_flipped_labels
 from benchmarks.quality import training
 from benchmarks.quality.members import USUAL, Members
 from benchmarks.quality.network import LOCAL_STEPS
@@ -74,7 +73,7 @@ def byzfl_attacks(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Each attack of ByzFL against the rule of consensus, on the README's task.
+    """Each attack of ByzFL against the rule of consensus, on `examples/non_iid.py`.
 
     It prints our stored runs. With --data-dir, it installs ByzFL and trains again, which takes half an hour.
     """
@@ -86,7 +85,7 @@ def byzfl_attacks(
         known, setting = Results(results), Setting(data_dir, gradients=GRADIENTS)
         for rule, attack, seed in tracked([*product(RULES, (ABSENT, *ATTACKS), SEEDS)]):
             if known.get(run := run_of(rule, attack, seed)) is None:
-                known.add(run, train(setting.work("consensus", seed), rule, attack, seed))
+                known.add(run, train(setting.work(seed), rule, attack, seed))
     report(rows(known), as_json, f"Test accuracy in % after {GRADIENTS // LOCAL_STEPS} rounds")
 
 

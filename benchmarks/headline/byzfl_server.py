@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.headline.byzfl_rules import reference_to
-from benchmarks.quality.lockstep import Watch, members_of
-from benchmarks.quality.members import Habits, Members
+from benchmarks.quality.lockstep import members_of
+from benchmarks.quality.members import Members
 from benchmarks.quality.workloads import SGD, Workload, constant
 from benchmarks.support import byzfl_library
 from p2pnode.config.genesis import RecipeSettings
@@ -62,25 +62,15 @@ class _Federation:
             raise NonFinite(f"the weights have diverged in step {step}")
 
 
-def trained_by_byzfl(
-    work: Workload,
-    seed: int,
-    f: int,
-    attacks: Sequence[str],
-    *,
-    rule: str,
-    own: Mapping[int, Habits],
-    watch: Watch | None = None,
-) -> nn.Module:
+def trained_by_byzfl(work: Workload, seed: int, f: int, attacks: Sequence[str], rule: str) -> nn.Module:
     """Returns the server's last model. The other arguments and the error are those of `attacked_model`."""
     committee = Committee(len(work.parts), f)
     colluders = Colluders(attacks, f if attacks else 0, committee, reference_to(rule), work.steps, seed)
-    members = members_of(replace(work, lr=_NEW_SHARE, schedule=constant), seed, f, attacks, colluders, own, 1)
+    members = members_of(replace(work, lr=_NEW_SHARE, schedule=constant), seed, f, attacks, colluders, {}, 1)
     federation = _Federation(work, members, rule, committee)
     try:
-        for steps in run_in_lockstep(federation, colluders, work.steps):
-            if watch:
-                watch(steps, federation.vector)
+        for _ in run_in_lockstep(federation, colluders, work.steps):
+            pass
     except TypeError as error:
         if not rule.endswith(("MDA", "SMEA")):
             raise

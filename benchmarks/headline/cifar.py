@@ -14,7 +14,7 @@ import typer
 
 from benchmarks.app import AsJson, app, report, run_p2pnode, tracked
 from benchmarks.attacks.packed import unpacked
-from benchmarks.headline.networks import ABSENT, SEEDS, F, Setting
+from benchmarks.headline.workload import ABSENT, RECIPE, SEEDS, F, Setting
 from benchmarks.quality.network import LOCAL_STEPS, for_scripts, require_complete
 from benchmarks.quality.results import MEASURED, Result, Results, Run
 from benchmarks.quality.workloads import SITES
@@ -26,7 +26,7 @@ from p2pnode.testbed.simulation.outcome import share_reached
 
 STORED = MEASURED / "cifar.jsonl"
 
-RECIPE, ROUNDS, ALPHA, SEED = "consensus", 500, 0.5, SEEDS[0]
+ROUNDS, ALPHA, SEED = 500, 0.5, SEEDS[0]
 
 SCORE_EVERY = 25
 """A point of a curve has 500 test images, and its last one all 10,000."""
@@ -68,7 +68,8 @@ def cifar(
 ) -> None:
     """Five real nodes of consensus on CIFAR-10: all honest, and under a steady attack.
 
-    It prints our stored runs. With --data-dir, it trains again, which takes two cores about three hours.
+    It prints our stored runs, which are of the small network. With --data-dir, it trains again, which takes two
+    cores about three hours.
     Both runs are repeated with a cooldown of the learning rate.
     The small network of the task cifar10 meets three attacks.
     """
@@ -77,8 +78,8 @@ def cifar(
         torch.set_num_threads(1)
         with unpacked(data_dir) as folder:
             for attack in tracked((ABSENT, *ATTACKS)):
-                if known.get(run := _small().run(RECIPE, attack, SEARCH_SEED)) is None:
-                    known.add(run, _small(folder).train(RECIPE, attack, SEARCH_SEED))
+                if known.get(run := _small().run(attack, SEARCH_SEED)) is None:
+                    known.add(run, _small(folder).train(attack, SEARCH_SEED))
             for run in tracked(runs()):
                 if known.get(run) is None:
                     known.add(run, on_real_nodes(run, folder))
@@ -103,9 +104,8 @@ def rows(known: Results) -> Iterator[Row]:
         return Row(model, str(run.rule), run.column, 100 * one.score, one.loss, reached, minutes)
 
     for attack in (ABSENT, *ATTACKS):
-        yield row(SMALL, _small().run(RECIPE, attack, SEARCH_SEED))
-    for run in runs():
-        yield row(run.workload, run)
+        yield row(SMALL, _small().run(attack, SEARCH_SEED))
+    yield from (row(run.workload, run) for run in runs() if known.get(run))
 
 
 def on_real_nodes(run: Run, data_dir: Path, task: str = TASK) -> Result:

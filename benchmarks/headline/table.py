@@ -1,105 +1,119 @@
-"""Makes the headline's table from stored runs. Each run is stored under its network, its seed and its attack."""
+"""Makes the README's table from the stored runs of `long_ordinary`."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
+from typing import NamedTuple
 
-from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, FALSE_LABELS, REAL, RECIPES, SEEDS, UNDEFENDED, Setting
-from benchmarks.quality.results import MEASURED, Result, Results, Run, incomplete
-from p2pnode.testbed.experiments.grid import NO_ATTACK
+from benchmarks.headline.byzfl_grid import BYZFL, ByzflGrid
+from benchmarks.quality.attacked import BALANCED, CALM, REAL, Grid, SeedRuns
+from benchmarks.quality.network import LOCAL_STEPS
+from benchmarks.quality.results import MEASURED, Result, Results, incomplete
+from p2pnode.testbed.attacks.aiming.worst import FAR
+from p2pnode.testbed.attacks.registry import WORST
 
-STORED = MEASURED / "headline.jsonl"
-"""The README's table is made from these runs."""
+STORED = MEASURED / "ordinary-sites.jsonl"
 
-_SETTING = Setting(None)
+WORKLOAD, ROUNDS = "long_ordinary", 300
+
+SEEDS = 21, 22, 23
+"""These seeds have chosen none of our settings, nor those of ByzFL."""
+
+CONSENSUS, TRIMMED = (Grid(WORKLOAD, recipe, 1, ROUNDS) for recipe in ("consensus", "trimmed"))
+
+SERVER = ByzflGrid(WORKLOAD, rounds=ROUNDS * LOCAL_STEPS)
+
+UNDEFENDED = f"undefended {FAR}"
+"""Plain averaging needs no search."""
+
+PLAIN, MARK, ALONE = "plain averaging", "two-site mark", "one site alone"
+
+
+class Network(NamedTuple):
+    """A row of the table, with the grid and the column that have its runs."""
+
+    name: str
+    grid: Grid
+    column: str = "default"
+
+    @property
+    def on_real_nodes(self) -> str:
+        """The name of the run in which real nodes repeat this network under attack."""
+        return f"{REAL} {self.column}"
+
+
+OURS = (
+    Network("consensus, for a task", CONSENSUS, BALANCED),
+    Network("consensus, for a script", CONSENSUS),
+    Network("trimmed", TRIMMED),
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """Each figure is a test accuracy in percent or a test loss, and a mean of the seeds unless its name says otherwise.
+    """Each figure is a test accuracy in percent or a test loss, and a mean of the seeds unless it has one for each.
+
+    The figures of a run that has diverged are NaN.
 
     Args:
-        all_honest, fifth_absent, false_labels, fifth_attacks: The fifth site trains, sends nothing, trains honestly on
-            false labels, or runs the worst `attack`.
-        worst_seed, on_real_nodes: These are under the same attack.
+        attacked, seeds: Each seed has its own worst attack, which `attacks` names.
+        on_real_nodes: These meet the worst of the attacks found that needs no honest site's rows.
+        in_one_process: The same attacks leave this much without the protocol.
         reached: On real nodes, the attack took part in at least this percentage of a run's aggregations.
-        real_all_honest, real_false_labels: Real nodes repeat these two cells on the first seed alone.
     """
 
     network: str
-    all_honest: float
-    all_honest_loss: float
-    fifth_absent: float
-    fifth_absent_loss: float
-    false_labels: float
-    false_labels_loss: float
-    fifth_attacks: float
-    fifth_attacks_loss: float
-    worst_seed: float
+    all_honest: float | None
+    attacked: float
+    attacked_loss: float | None
+    seeds: list[float]
+    attacks: list[str] | None = None
     on_real_nodes: float | None = None
-    on_real_nodes_loss: float | None = None
+    in_one_process: float | None = None
     reached: float | None = None
-    attack: str | None = None
-    real_all_honest: float | None = None
-    real_false_labels: float | None = None
 
 
 def rows(known: Results) -> Iterator[Row]:
     """Raises a `ConfigError` if a run is missing."""
-    for network in (*RECIPES, best_of_byzfl(known), UNDEFENDED):
-        yield _row(known, network)
-    cell = percent_and_loss(alone := results_of(known, ALONE, NO_ATTACK))  # The fifth site does not matter to it.
-    yield Row(ALONE, *cell, *cell, *cell, *cell, _lowest_percent(alone))
+    for network in OURS:
+        real = _results(known, network.grid, network.on_real_nodes)
+        names = [f"{network.column} {one.attack}" for one in real]
+        simulated = [known.require(run) for run in map(network.grid.run, names, SEEDS)]
+        row, reached = _row(known, network), 100 * min(one.reached or 0.0 for one in real)
+        yield replace(row, on_real_nodes=_percent(real), in_one_process=_percent(simulated), reached=reached)
+    if (best := searched_server(known)) is None:
+        raise incomplete("ByzFL under its worst attack")
+    yield _row(known, Network(f"{BYZFL}: {best.name}", best))
+    yield _row(known, Network(PLAIN, CONSENSUS, "undefended"), UNDEFENDED)
+    marks = [100 * SeedRuns(CONSENSUS, None, seed, known).mark() for seed in SEEDS]
+    yield Row(MARK, None, fmean(marks), None, marks)
+    alone = _results(known, CONSENSUS, "alone")
+    yield Row(ALONE, _percent(alone), _percent(alone), _loss(alone), [100 * one.score for one in alone])
 
 
-def _row(known: Results, network: str) -> Row:
-    attack = worst_attack(known, network)
-    honest, absent, false, attacked = (
-        percent_and_loss(results_of(known, network, one)) for one in (NO_ATTACK, ABSENT, FALSE_LABELS, attack)
-    )
-    worst_seed = _lowest_percent(results_of(known, network, attack))
-    row = Row(network, *honest, *absent, *false, *attacked, worst_seed, attack=attack)
-    if network not in RECIPES:
-        return row
-    percent, loss = percent_and_loss(real := results_of(known, REAL + network, attack))
-    reached = 100 * min(one.reached or 0.0 for one in real)
-    row = replace(row, on_real_nodes=percent, on_real_nodes_loss=loss, reached=reached)
-    calm, flipped = (_percent(results_of(known, REAL + network, one, SEEDS[:1])) for one in (NO_ATTACK, FALSE_LABELS))
-    return replace(row, real_all_honest=calm, real_false_labels=flipped)
+def searched_server(known: Results) -> ByzflGrid | None:
+    """Returns the network of ByzFL whose search is stored, if there is one."""
+    for run in known:
+        if run.rule and run.column == SERVER.run(f"default {WORST}", run.seed).column:
+            return SERVER.named(run.rule)
+    return None
 
 
-def worst_attack(known: Results, network: str) -> str:
-    """Returns the worst of all attacks that this network has met on the table's seeds. False labels are one of them."""
-    if not (attacks := [run.column for run in _attacked(known) if run.workload == network]):
-        raise incomplete(f"{network} under an attack")
-    return min(attacks, key=lambda attack: _percent(results_of(known, network, attack)))
+def _row(known: Results, network: Network, run: str | None = None) -> Row:
+    calm = _results(known, network.grid, f"{network.column} {CALM}")
+    attacked = _results(known, network.grid, run or f"{network.column} {WORST}")
+    attacks = [one.attack or str(run).partition(" ")[2] for one in attacked]
+    seeds = [100 * one.score for one in attacked]
+    return Row(network.name, _percent(calm), _percent(attacked), _loss(attacked), seeds, attacks)
 
 
-def best_of_byzfl(known: Results) -> str:
-    """Returns the network of ByzFL that keeps most under its own worst attack."""
-    if not (networks := [run.workload for run in _attacked(known) if run.workload.startswith(BYZFL)]):
-        raise incomplete("ByzFL under an attack")
-    return max(networks, key=lambda network: _percent(results_of(known, network, worst_attack(known, network))))
-
-
-def results_of(known: Results, network: str, attack: str, seeds: Sequence[int] = SEEDS) -> list[Result]:
-    """Returns the result of each seed."""
-    return [known.require(_SETTING.run(network, attack, seed)) for seed in seeds]
-
-
-def percent_and_loss(results: Sequence[Result]) -> tuple[float, float]:
-    """Returns the mean accuracy in percent, and the mean loss."""
-    return _percent(results), fmean(one.loss or 0.0 for one in results)
-
-
-def _attacked(known: Results) -> list[Run]:
-    current = (run for run in known if run == _SETTING.run(run.workload, run.column, SEEDS[-1]))
-    return [run for run in current if run.column not in (NO_ATTACK, ABSENT)]
+def _results(known: Results, grid: Grid, name: str) -> list[Result]:
+    return [known.require(grid.run(name, seed)) for seed in SEEDS]
 
 
 def _percent(results: Sequence[Result]) -> float:
     return 100 * fmean(one.score for one in results)
 
 
-def _lowest_percent(results: Sequence[Result]) -> float:
-    return 100 * min(one.score for one in results)
+def _loss(results: Sequence[Result]) -> float:
+    return fmean(one.loss or 0.0 for one in results)

@@ -174,12 +174,12 @@ def quality_under_attack(
     shorter = known if previews is None else Results(previews)
     torch.set_num_threads(1)
 
-    def measurements() -> Iterator[_Measurement]:
+    def measurements() -> Iterator[SeedSearch]:
         for f, name, each in tracked([*product(attackers or NODES[recipe], chosen, seed or SEEDS)]):
             length = rounds or max(1, training.prepare(name, data_dir, each)[0].steps // local_steps)
             whole = SeedRuns(Grid(name, recipe, f, length, local_steps, rule), data_dir, each, known)
             short = replace(whole, grid=replace(whole.grid, rounds=search_rounds or -(-length // 2)), known=shorter)
-            yield _Measurement(whole, short, budget, wanted)
+            yield SeedSearch(whole, short, budget, wanted)
 
     def rows() -> Iterator[Row]:
         # A search is partly luck. So each seed and each network also meets the attacks that were found for the others.
@@ -338,24 +338,25 @@ class Grid:
 
 @dataclass(frozen=True)
 class SeedRuns:
-    """The runs of a grid on one seed. It trains those that `known` lacks."""
+    """The runs of a grid on one seed. It trains those that `known` lacks, unless it has no `data`."""
 
     grid: Grid
-    data: Path
+    data: Path | None
     seed: int
     known: Results
 
     @cached_property
     def work(self) -> Workload:
+        assert self.data is not None
         return self.grid.work(self.data, self.seed)
 
     def key(self, name: str) -> Run:
         return self.grid.run(name, self.seed)
 
     def result(self, name: str) -> Result:
-        if (result := self.known.get(self.key(name))) is None:
-            self.known.add(self.key(name), result := self.grid.train(name, self.data, self.seed))
-        return result
+        if self.data is not None and self.known.get(self.key(name)) is None:
+            self.known.add(self.key(name), self.grid.train(name, self.data, self.seed))
+        return self.known.require(self.key(name))
 
     def harm(self, network: str, attack: str) -> float:
         result = self.result(f"{network} {attack}")
@@ -371,7 +372,7 @@ class SeedRuns:
 
 
 @dataclass(frozen=True)
-class _Measurement:
+class SeedSearch:
     """Searches the attacks on one seed. It ranks them by the `short` runs.
 
     The end of a search is stored as the run `NETWORK worst`, so that nobody needs its short runs afterwards.

@@ -1,7 +1,7 @@
 """Today's code repeats a stored result of each kind. If one fails, measure the runs of that kind again.
 
 Many attacked runs are chaotic. These are not: other processors' rounding moves them by a fraction of the tolerance.
-The headline needs Fashion-MNIST. MoNNA's trials need MNIST and an hour each, so only their rules are compared.
+The ordinary sites need Fashion-MNIST. MoNNA's trials need MNIST and an hour each, so only their rules are compared.
 """
 
 import json
@@ -11,12 +11,10 @@ from statistics import fmean
 import pytest
 
 from benchmarks.attacks.worst_cases import LONG_RUNS
-from benchmarks.headline.networks import ROOT, Setting
-from benchmarks.headline.table import STORED
 from benchmarks.quality import unusual
 from benchmarks.quality.attacked import MASKED, Grid
 from benchmarks.quality.lockstep import attacked_score
-from benchmarks.quality.results import MEASURED, Results
+from benchmarks.quality.results import MEASURED, ROOT, Results
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.testbed.experiments.provenance import rule_for
 from p2pnode.testbed.experiments.results import records_in
@@ -64,15 +62,6 @@ def test_ordinary_sites(recipe):
     grid, name = Grid("long_ordinary", recipe, 1, 300), "default huge"
     stored = Results(MEASURED / "ordinary-sites.jsonl", read_only=True).get(grid.run(name, 22))
     assert grid.train(name, FASHION.parent, 22).score == pytest.approx(stored.score, abs=0.01)
-
-
-@pytest.mark.nightly
-@pytest.mark.skipif(not FASHION.is_dir(), reason=f"the published MNIST files are not at {FASHION}")
-@pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
-def test_headline(recipe):
-    setting, run = Setting(FASHION), (recipe, "huge", 1000)
-    stored = Results(STORED, read_only=True).get(setting.run(*run))
-    assert setting.train(*run).score == pytest.approx(stored.score, abs=0.01)
 
 
 def test_unusual_site():

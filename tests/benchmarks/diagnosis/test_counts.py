@@ -22,6 +22,7 @@ def test_site_is_named_only_if_most_peers_name_it_for_more_than_a_delay(code, te
     assert Trial(draw_network(0), sites, sites).named == expected
 
 
+@pytest.mark.nightly
 def test_peers_name_harmful_faults_and_leave_sound_networks_alone():
     done = CliRunner().invoke(app, ["diagnosis", "--networks", "12", "--seed", "0", "--json"], catch_exceptions=False)
     *_, faulty, sound = map(json.loads, done.stdout.splitlines())

@@ -11,7 +11,7 @@ import p2pnode
 from benchmarks.app import app
 from benchmarks.headline import byzfl_attacks
 from benchmarks.headline.byzfl_attacks import ABSENT, ATTACKS, MEAN, OURS, STORED, run_of, train
-from benchmarks.headline.networks import Setting
+from benchmarks.headline.workload import Setting
 from benchmarks.quality.results import Results
 from benchmarks.support import byzfl_library
 from p2pnode.errors import ConfigError
@@ -48,7 +48,7 @@ def test_list_has_all_attacks_of_byzfl_and_they_ruin_only_the_mean():
     module = byzfl_library.imported("byzfl.attacks.attacks")
     classes = {name for name, one in vars(module).items() if getattr(one, "__module__", "") == module.__name__}
     assert classes == set(ATTACKS)
-    work = Setting(None, "digits", 100).work("consensus", 0)
+    work = Setting(None, "digits", 100).work(0)
     assert math.isnan(train(work, MEAN, "Optimal_InnerProductManipulation", 0).score)
     assert train(work, OURS, "Optimal_InnerProductManipulation", 0).score > 0.5
 
@@ -57,6 +57,6 @@ def test_list_has_all_attacks_of_byzfl_and_they_ruin_only_the_mean():
 @pytest.mark.skipif(not FASHION.is_dir(), reason=f"the published MNIST files are not at {FASHION}")
 def test_todays_code_repeats_a_stored_run():
     byzfl_library.install()
-    work = Setting(FASHION, gradients=byzfl_attacks.GRADIENTS).work("consensus", 31)
+    work = Setting(FASHION, gradients=byzfl_attacks.GRADIENTS).work(31)
     stored = Results(STORED, read_only=True).get(run_of(OURS, "SignFlipping", 31))
     assert train(work, OURS, "SignFlipping", 31).score == pytest.approx(stored.score, abs=0.02)

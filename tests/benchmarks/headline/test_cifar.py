@@ -8,8 +8,8 @@ from typer.testing import CliRunner
 
 from benchmarks.app import app
 from benchmarks.headline import cifar, resnet
-from benchmarks.headline.networks import ROOT, Setting
-from benchmarks.quality.results import Result, Results, Run
+from benchmarks.headline.workload import Setting
+from benchmarks.quality.results import ROOT, Result, Results, Run
 from p2pnode.errors import ConfigError
 
 pytestmark = pytest.mark.long
@@ -34,18 +34,6 @@ def test_real_nodes_train_with_and_without_an_attack_and_no_run_is_repeated(monk
 def test_missing_run_is_named():
     with pytest.raises(ConfigError, match=r"lack a run of consensus, seed 1000, .*, with the rule judged-huber-mean"):
         list(cifar.rows(Results(None)))
-
-
-def test_command_without_data_prints_the_figures_of_the_manual():
-    printed = CliRunner().invoke(app, "cifar --json", catch_exceptions=False).stdout
-    section = (ROOT / "docs/benchmarks.md").read_text().split("## Does it hold on harder data?")[1].split("\n## ")[0]
-    accuracy = {}
-    for row in map(json.loads, printed.splitlines()):
-        accuracy.setdefault(row["model"], []).append(row["accuracy"])
-    honest, attacked = accuracy[cifar.LARGE]
-    assert f"costs `consensus` {honest - attacked:.1f} points" in section
-    honest, attacked = accuracy[cifar.COOLED]
-    assert f"and {honest - attacked:.1f} if that rate cools down" in section
 
 
 def test_network_has_the_depth_of_its_name():

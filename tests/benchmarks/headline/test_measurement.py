@@ -4,134 +4,129 @@ import json
 import math
 import random
 import re
-from itertools import product
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
 
 from benchmarks.app import app
-from benchmarks.headline import command, measurement
-from benchmarks.headline.measurement import BYZFL_RULES, OUR_RATE, RATES, Measurement, most_robust, tuned
-from benchmarks.headline.networks import (
-    BYZFL,
-    FALSE_LABELS,
-    REAL,
-    RECIPES,
-    ROOT,
-    SEEDS,
-    Setting,
-    byzfl_network,
-    rule_and_rate,
-)
-from benchmarks.headline.table import STORED, Row, results_of, rows
-from benchmarks.quality.results import Result, Results
+from benchmarks.headline import measurement
+from benchmarks.headline.byzfl_grid import RATES, RULES, ByzflGrid, most_robust, tuned
+from benchmarks.headline.measurement import Measurement
+from benchmarks.headline.table import ALONE, MARK, OURS, SERVER, STORED, rows
+from benchmarks.quality import attacked
+from benchmarks.quality.attacked import Grid
+from benchmarks.quality.results import ROOT, Result, Results
+from benchmarks.support import byzfl_library
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 
 pytestmark = pytest.mark.long
 
-FOUND = {"consensus": "ipm=2", "trimmed": "rotated=alie"}
+FASHION = ROOT.parent / "shared" / "data" / "fashion-mnist"
 
-USUAL, BEST_RATE = {"Krum": 0.8, "Median": 0.75}, 0.003
+NOT_FOR_REAL_NODES = "sink"
+
+FOUND = {"consensus": NOT_FOR_REAL_NODES, "trimmed": "rotated=alie", "ByzFL": "ipm=4"}
 
 WEAKNESSES = {
-    ("consensus", "ipm=2"): 0.6,
-    ("consensus", FALSE_LABELS): 0.55,
-    ("trimmed", "rotated=alie"): 0.5,
-    ("trimmed", "ipm=4"): 0.4,
-    ("real trimmed", "ipm=4"): 0.45,
-    ("real trimmed", FALSE_LABELS): 0.65,
-    ("Krum", "ipm=4"): 0.1,
-    ("Median", "ipm=4"): 0.72,
+    ("consensus", f"default {NOT_FOR_REAL_NODES}"): 0.5,
+    ("consensus", "default ipm=4"): 0.6,
+    ("consensus", "real ipm=4"): 0.65,
+    ("trimmed", "default rotated=alie"): 0.5,
+    ("trimmed", "default ipm=4"): 0.4,
+    ("Krum", "default drift"): 0.1,
+    ("Median", "default ipm=4"): 0.72,
 }
-
-
-class Scripted(Setting):
-    def victim(self, network):
-        return network
-
-    def train(self, network, attack, seed):
-        name, rate = rule_and_rate(network) if network.startswith(BYZFL) else (network, BEST_RATE)
-        score = WEAKNESSES.get((name, attack), USUAL.get(name, 0.7)) - abs(math.log(rate / BEST_RATE)) / 100
-        halved = score / 2 if seed == SEARCH_SEED else score
-        return Result(halved, reached=1.0, curve=[(1, 0.1), (2, score)], loss=1 - score)
 
 
 @pytest.fixture
 def measure(monkeypatch, tmp_path):
-    def finalists(network, _harm, preview):
-        preview("huge")
-        return [FOUND.get(network, "ipm=4")]
+    """Replaces each training by a score. Krum is best without an attack, and the rate 0.003 always is."""
+    trained = []
 
-    monkeypatch.setattr(measurement, "finalists", finalists)
+    def train(grid, name, _data, _seed):
+        trained.append((grid, name))
+        network, rate = (grid.aggregator, grid.lr) if isinstance(grid, ByzflGrid) else (grid.recipe, 0.003)
+        score = WEAKNESSES.get((network, name), {"Krum": 0.8, "Median": 0.75}.get(network, 0.7))
+        return Result(score - abs(math.log(rate / 0.003)) / 100, loss=2.0)
+
+    def on_real_nodes(grid, _network, attack, data, seed):
+        return replace(train(grid, f"real {attack}", data, seed), attack=attack)
+
+    def victim(grid, *_, **__):
+        name = "ByzFL" if isinstance(grid, ByzflGrid) else grid.recipe
+        return SimpleNamespace(name=name, runs=NOT_FOR_REAL_NODES.__ne__)
+
+    for kind in (Grid, ByzflGrid):
+        monkeypatch.setattr(kind, "train", train)
+        monkeypatch.setattr(kind, "victim", victim)
+    monkeypatch.setattr(measurement, "on_real_nodes", on_real_nodes)
+    monkeypatch.setattr(Grid, "work", lambda *_: None)
+    monkeypatch.setattr(attacked, "finalists", lambda victim, *_: [FOUND[victim.name]])
 
     def run():
-        known, trained = Results(tmp_path / "headline.jsonl"), []
-        Measurement(Scripted(None, "digits"), known, trained.append).complete()
-        return {row.network: row for row in rows(known)}, trained
+        trained.clear()
+        known = Results(tmp_path / "runs.jsonl")
+        Measurement(Path(), known, Results(tmp_path / "previews.jsonl")).complete()
+        return {row.network: row for row in rows(known)}, [*trained]
 
     return run
 
 
-def test_network_meets_the_worst_attack_on_another_and_real_nodes_repeat_it(measure):
+def test_network_meets_the_worst_attack_on_another_if_it_can(measure):
     table, trained = measure()
-    row = table["trimmed"]
-    assert row.attack == "ipm=4"
-    assert (row.fifth_attacks, row.fifth_attacks_loss, row.on_real_nodes) == pytest.approx((40, 0.6, 45))
-    assert (row.real_all_honest, row.real_false_labels) == pytest.approx((70, 65))
-    assert ("consensus", "rotated=alie") not in {(run.workload, run.column) for run in trained}
+    assert (table["trimmed"].attacks, table["trimmed"].attacked) == (["ipm=4"] * 3, pytest.approx(40))
+    assert {grid for grid, name in trained if "rotated" in name} == {OURS[-1].grid}
 
 
-def test_false_labels_can_be_the_worst_attack(measure):
-    row = measure()[0]["consensus"]
-    assert (row.attack, row.fifth_attacks) == (FALSE_LABELS, pytest.approx(55))
+def test_real_nodes_repeat_the_worst_attack_that_they_can_run(measure):
+    row = measure()[0]["consensus, for a script"]
+    assert (row.attacked, row.in_one_process, row.on_real_nodes) == pytest.approx((50, 60, 65))
 
 
-def test_only_a_search_has_short_runs(measure):
-    assert {(run.steps, run.seed) for run in measure()[1] if run.steps < 6000} == {(600, SEARCH_SEED)}
-
-
-def test_rule_of_byzfl_that_its_search_breaks_gives_way_to_the_next_at_its_best_rate(measure):
-    assert measure()[0][byzfl_network("Median", BEST_RATE)].fifth_attacks == pytest.approx(72)
+def test_byzfl_runs_with_its_most_robust_rule_at_its_best_rate(measure):
+    assert measure()[0]["ByzFL: Median at 0.003"].attacked == pytest.approx(72)
 
 
 def test_interrupted_measurement_is_refused_and_goes_on(measure, tmp_path):
-    (table, trained), file = measure(), tmp_path / "headline.jsonl"
+    (table, trained), file = measure(), tmp_path / "runs.jsonl"
     file.write_text("".join(file.read_text().splitlines(keepends=True)[:-1]))
-    with pytest.raises(ConfigError, match="lack a run of real trimmed"):
+    with pytest.raises(ConfigError, match=r"lack a run of .*real default"):
         list(rows(Results(file)))
-    assert measure() == (table, trained[-1:])
+    again, repeated = measure()
+    assert (again["trimmed"].on_real_nodes, repeated[-1]) == (table["trimmed"].on_real_nodes, trained[-1])
 
 
-def test_command_prints_and_draws_the_runs_of_its_folder(measure, monkeypatch, tmp_path):
-    table, _ = measure()
-    monkeypatch.setattr(command, "Setting", lambda _: Scripted(None, "digits"))
-    monkeypatch.setattr(command.byzfl_library, "install", lambda: None)
-    done = CliRunner().invoke(app, f"headline --data-dir . --json --out {tmp_path}", catch_exceptions=False)
-    assert [Row(**json.loads(line)) for line in done.stdout.splitlines()] == [*table.values()]
-    assert (tmp_path / "headline.png").read_bytes().startswith(b"\x89PNG")
-
-
-def test_real_nodes_repeat_the_cells_without_a_search_within_five_points():
-    known = Results(STORED, read_only=True)
-    for recipe, attack in product(RECIPES, ("none", FALSE_LABELS)):
-        (real,), (simulated,) = (results_of(known, network, attack, SEEDS[:1]) for network in (REAL + recipe, recipe))
-        assert real.score == pytest.approx(simulated.score, abs=0.05)
-
-
-def test_command_without_data_prints_the_figures_of_the_readme(tmp_path):
+def test_command_without_data_prints_and_draws_the_figures_of_the_readme(tmp_path):
     modified = STORED.stat().st_mtime_ns
     done = CliRunner().invoke(app, f"headline --json --out {tmp_path}", catch_exceptions=False)
     assert STORED.stat().st_mtime_ns == modified, "a clone may be read-only"
-    printed = [json.loads(line) for line in done.stdout.splitlines()]
+    assert (tmp_path / "stored.png").read_bytes().startswith(b"\x89PNG")
     table = (ROOT / "README.md").read_text().split("<!-- measured: headline -->")[1].split("\n\n")[1]
-    for row, line in zip(printed, table.splitlines()[2:], strict=True):
-        assert row["on_real_nodes"] is None or row["reached"] > 95
-        cells = [(row[one], row[f"{one}_loss"]) for one in command.CELLS]
-        figures = [(percent, loss) for percent, loss in cells if loss is not None and math.isfinite(loss)]
-        for (percent, loss), shown in zip(figures, re.findall(r"(\d+) % \((.+?)\)", line), strict=True):
-            assert shown[0] == f"{percent:.0f}"
-            assert float(shown[1]) == pytest.approx(loss, rel=0.5 if "e" in shown[1] else 0.05)
+    for row, line in zip(map(json.loads, done.stdout.splitlines()), table.splitlines()[2:], strict=True):
+        figures = [row[cell] for cell in ("all_honest", "attacked", "on_real_nodes")]
+        assert re.findall(r"(\d+) %", line) == [f"{one:.0f}" for one in figures if one and math.isfinite(one)]
+
+
+def test_real_nodes_confirm_each_attacked_cell_and_joining_pays():
+    table = {row.network: row for row in rows(Results(STORED, read_only=True))}
+    for row in (table[network.name] for network in OURS):
+        assert row.reached > 95
+        assert row.on_real_nodes == pytest.approx(row.in_one_process, abs=5)
+        assert table[ALONE].attacked < min(row.attacked, row.on_real_nodes) < table[MARK].attacked + 5
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(not FASHION.is_dir(), reason=f"the published MNIST files are not at {FASHION}")
+def test_byzfl_averages_as_our_nodes_do_and_the_attackers_reach_its_rule():
+    byzfl_library.install()
+    average, defended = (replace(SERVER, rounds=300, aggregator=one) for one in ("Average", "NNM+TrMean"))
+    runs = (average, "calm"), (average, "ascent"), (defended, "ascent")
+    calm, mean, robust = (grid.train(f"default {attack}", FASHION.parent, 1).score for grid, attack in runs)
+    ours = Grid(SERVER.workload, "trimmed", 1, 300, 1).train("dsgd calm", FASHION.parent, 1).score
+    assert mean < robust < calm == pytest.approx(ours, abs=0.01)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -146,11 +141,10 @@ def test_most_robust_is_that_of_all_pairs(seed):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_tuned_network_beats_the_neighbouring_rates_and_all_rules_at_its_rate(seed):
-    def score(network, attack):
-        return random.Random(f"{seed} {network} {attack}").random()
+    def score(grid, attack):
+        return random.Random(f"{seed} {grid.name} {attack}").random()
 
-    leader = tuned({byzfl_network(BYZFL_RULES[0], OUR_RATE): {}}, "xy", score)
-    rule, rate = rule_and_rate(leader)
-    rivals = [byzfl_network(rule, other) for other in RATES if 1 / 4 < other / rate < 4]
-    rivals += [byzfl_network(other, rate) for other in BYZFL_RULES]
-    assert leader == max(rivals, key=lambda network: min(score(network, attack) for attack in "xy"))
+    leader = tuned(SERVER, "xy", score)
+    rivals = [replace(leader, lr=other) for other in RATES if 1 / 4 < other / leader.lr < 4]
+    rivals += [replace(leader, aggregator=other) for other in RULES]
+    assert leader == max(rivals, key=lambda grid: min(score(grid, attack) for attack in "xy"))

@@ -12,12 +12,11 @@ from typer.testing import CliRunner
 
 from benchmarks.app import app
 from benchmarks.attacks import worst_cases
-from benchmarks.headline.networks import ROOT
 from benchmarks.quality import attacked, training, workloads
 from benchmarks.quality.attackers import attackers_site
 from benchmarks.quality.lockstep import attacked_model, attacked_score
 from benchmarks.quality.long_workloads import long_adam
-from benchmarks.quality.results import Result, Results, Run
+from benchmarks.quality.results import ROOT, Result, Results, Run
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.provenance import rule_for
 from tests.benchmarks.quality import own_words
