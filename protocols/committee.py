@@ -342,6 +342,14 @@ def masks_resist_byzantine(f: int, collusion: int) -> bool:
     return f < revealing_coalition(collusion)
 
 
+def masked_difference_min(f: int, t: int) -> int:
+    """Returns by how many members two masked networks must differ, so that the difference of their sums hides each.
+
+    That difference is itself a sum, and the later network's may lack f members.
+    """
+    return masked_sum_min(f, t) + f
+
+
 def masked_sum_min(f: int, collusion: int) -> int:
     """Returns max(t+2, f+1), the fewest masked updates whose sum the members may open.
 

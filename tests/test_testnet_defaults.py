@@ -128,7 +128,7 @@ def test_large_testnet_says_which_defaults_it_has_changed(prepared, capsys):
     )
 
 
-@pytest.mark.parametrize(("nodes", "options", "steps"), [(44, {}, 200), (45, {}, 60), (45, {"local_batch": 8}, 200)])
+@pytest.mark.parametrize(("nodes", "options", "steps"), [(44, {}, 200), (45, {}, 20), (45, {"local_batch": 8}, 200)])
 def test_only_a_testnet_that_lowers_the_batch_takes_fewer_steps(prepared, nodes, options, steps):
     net = prepared(nodes=nodes, **options)
     is_lowered = NodeConfig.load(net.nodes[0].home.config).local_batch is not None

@@ -10,7 +10,6 @@ from p2pnode.cli.failures import failure_of, warn_of_verdicts
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.findings import Finding
 from p2pnode.node.task_code import needs_code
 from p2pnode.storage.homes.kept_models import BEST, KeptModels, KeptScore, ended_with, with_kept_model, with_model
 from p2pnode.storage.homes.run_files import genesis_in, network_of, step_of
@@ -40,17 +39,13 @@ def kept_or_own(files: Home, choice: str | None) -> Home:
 
 
 def model_for_export(files: Home, *, has_code: bool) -> Home:
-    """Returns a view of the run with the model that stands for it, and says so if that is not its final one.
-
-    Raises:
-        ConfigError: The training has diverged, and the home has no earlier model.
-    """
+    """Returns a view of the run with the model that stands for it, and says so if that is not its final one."""
     from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE  # It loads torch.
 
     if (step := ended_with(files)) is not None:
         warn_of_verdicts(files)
         return with_kept_model(files, step)
-    if AGAINST_DIVERGENCE not in (failure := failure_of(files) or ""):
+    if AGAINST_DIVERGENCE not in (failure_of(files) or ""):
         return kept_or_own(files, _kept_of_unfinished(files, has_code=has_code))
     index, sound = _readable(files), step_of(files.sound_model)
     if index.best is not None and (sound is None or index.best <= sound):
@@ -59,11 +54,7 @@ def model_for_export(files: Home, *, has_code: bool) -> Home:
     if sound is not None:
         print_status("[yellow]warning[/]", "this is the model from before the weights began to grow")
         return with_model(files, files.sound_model)
-    raise ConfigError(
-        f"this run has failed, and has kept no sound model: {Finding.of('run.failed', 'bad', failure).text}",
-        remedy=f"train again, and {AGAINST_DIVERGENCE}. Or choose another --run",
-        code="export.ruined",
-    )
+    return files
 
 
 def _kept_of_unfinished(files: Home, *, has_code: bool) -> str | None:

@@ -20,7 +20,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.findings import Finding, unless_bad
 from p2pnode.legacy.formats import Format
 from p2pnode.node.membership.decisions import ended_networks
-from p2pnode.protocols.committee import masked_sum_min
+from p2pnode.protocols.committee import masked_difference_min
 from p2pnode.storage.homes.home_files import write
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import exists
@@ -143,8 +143,7 @@ def _refusal(earlier: Iterable[Sums], genesis: Genesis) -> Iterator[Finding]:
 
 
 def _enough(genesis: Genesis) -> int:
-    """Returns by how many members two sums must differ to hide each of them. The new sum may lack f members."""
-    return masked_sum_min(genesis.f, genesis.resolved_recipe.collusion) + genesis.f
+    return masked_difference_min(genesis.f, genesis.resolved_recipe.collusion)
 
 
 def _objection(earlier: Sums, genesis: Genesis) -> str | None:

@@ -12,7 +12,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.runtime.task_setup import build_trainer
 from tests.loopback import found_network
 
-CANNOT_APPLY = {"rounds_bytes_max": "steps keep no log of updates", "cell_patients_min": "--newton is refused"}
+CANNOT_APPLY = {"rounds_bytes_max": "steps keep no log of updates", "share_scores": "steps send no scores"}
 
 
 def settings_read_in(*folders):

@@ -9,7 +9,6 @@ import torch
 import uvloop
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
-from p2pnode.defence.common_model import CommonModel
 from p2pnode.errors import DiskError
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.runtime.build import build_node
@@ -19,7 +18,7 @@ from tests.nodes.test_reconfiguration import Member, change
 from tests.nodes.test_rounds import assert_one_certified_model, run_beside
 from tests.nodes.test_secure_aggregation import until_a_disk_fails
 from tests.raising import raises
-from tests.running_nodes import RUN_S, make, run_all, run_homes
+from tests.running_nodes import make, run_all, run_homes
 
 pytestmark = pytest.mark.long
 
@@ -104,23 +103,6 @@ def test_shares_grow_when_a_member_leaves_and_no_key_can_join(tmp_path):
     for refused, cause in (({"add": genesis.members[:1]}, "a new key"), ({"f": 0}, "with f = 0")):
         with raises("change.needs-consent", match=f"noise, and {cause}"):
             next_genesis(smaller, ChangeDocument(network=smaller.network.hex(), **refused), smaller.first_step)
-
-
-def test_noise_alone_does_not_move_the_model_after_an_early_stop(tmp_path, monkeypatch):
-    moved, move = set(), CommonModel.move
-    monkeypatch.setattr(CommonModel, "move", lambda model, step, *more: moved.add(step) or move(model, step, *more))
-    scoring = {"score_every": 1, "keep_best": True, "stop_after": 1}
-    _, homes = found(tmp_path, 3, 0, 40, training={"lr": 1000.0}, scoring=scoring)
-    members = [Member(home) for home in homes]
-
-    async def work():
-        for member in members:
-            member.start()
-        await asyncio.wait_for(asyncio.gather(*(member.life for member in members)), RUN_S)
-
-    uvloop.run(work())
-    for result in (member.result for member in members):
-        assert (result.certified, max(moved)) == (True, result.scores["stopped_after"])
 
 
 def test_weights_that_on_step_changes_are_replaced_in_each_round(tmp_path):

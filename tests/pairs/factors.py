@@ -58,6 +58,7 @@ NOT_VARIED = {
         "columns",
         "categories",
         "classes",
+        "confirm",
         "decimal",
         "encoding",
         "group",

@@ -332,8 +332,8 @@ class ComputeWorker(Worker):
             # The kept models have this site's own statistics, so the pooled ones must not count against the last.
             with own_statistics(self.trainer, self.exchanged_model):
                 self._score_final()
-            own = self._own_scores_at_end[1]
-            state, seen = own and self._way_back.choice(self._keeper.index, own, record.initial), self._score_final()
+            own, seen = self._own_scores_at_end[1], self._score_final()
+            state = None if own is None else self._way_back.choice(self._keeper.index, own, record.initial)
         if state is None:
             return seen
         self._keep(self._steps, last)

@@ -4,8 +4,9 @@ These nodes have no common model to vote on, so each decides by its own scores, 
 kept files hold weights by name. A learner adopts only its vector, which is therefore saved beside them.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from typing import Any, cast
 
 import numpy as np
 
@@ -27,7 +28,7 @@ _MODEL = "model"
 @contextmanager
 def own_statistics(learner: Learner, model: Vector) -> Iterator[None]:
     """Inside, the learner has this site's running statistics in place of those that the members have pooled."""
-    pooled = running_statistics(learner.norm_layers)
+    pooled = running_statistics(cast("Sequence[Any]", learner.norm_layers))
     put_model(learner, model.copy(), own_part(learner))
     try:
         yield

@@ -2,6 +2,7 @@
 
 import copy
 import math
+from contextlib import closing, nullcontext
 
 import pytest
 import torch
@@ -137,10 +138,10 @@ def test_batchnorm_that_only_the_trainer_sets_to_training_is_pooled(tmp_path, po
     model = Wrapper(a_model().insert(1, torch.nn.BatchNorm1d(8)).eval())
     [home] = homes_for(copy.deepcopy(model).train() if pooled else model, tmp_path, rounds=1)
     arguments = TrainingArguments(tmp_path / "out", max_steps=4, use_cpu=True, save_strategy="no")
-    Trainer(
-        model, arguments, None, [{"x": x} for x in torch.randn(8, 4)], callbacks=[P2PNodeCallback(home.path)]
-    ).train()
-    assert (warnings_of(home) == []) is pooled
+    rows = [{"x": x} for x in torch.randn(8, 4)]
+    with closing(P2PNodeCallback(home.path)) as callback, nullcontext() if pooled else raises("model.hidden-state"):
+        Trainer(model, arguments, None, rows, callbacks=[callback]).train()
+    assert not pooled or warnings_of(home) == []
 
 
 def test_evaluation_that_the_script_never_runs_cannot_end_its_training(tmp_path):

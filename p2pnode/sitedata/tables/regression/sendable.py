@@ -69,7 +69,7 @@ def sendable_rows(
 
     def studied(kept: Mask, groups: Sequence[Mask] = ()) -> Mask:
         kept = limited(kept, groups, pairs=True)
-        too_few.append(kept.any() and kept.sum() < ROWS_PER_TERM * _coefficients(schema, rows[kept]))
+        too_few.append(bool(kept.any() and kept.sum() < ROWS_PER_TERM * _coefficients(schema, rows[kept])))
         return kept & (not too_few[-1])
 
     def exposed(groups: Sequence[Mask] = ()) -> Mask:

@@ -219,7 +219,7 @@ def test_script_is_checked_at_the_site_and_its_random_weights_travel(start, port
     assert "refused data: it has NaN" in refused
     site = start(*join, *script, 3)
     assert len(short_names(site, founder)) == 1
-    assert f"{join[1]} -- {sys.executable} train.py 3\n" in founder.out
+    assert f"{join[1]} -- python train.py YOUR_ARGUMENTS\n" in founder.out
     assert "next     p2pnode run b\n" in site.out
     for text in (founder.err, site.err, start("genesis", "show", tmp_path / "b/genesis.json").ends().out):
         assert "the script's own optimizer" in text

@@ -42,7 +42,7 @@ def test_plan_estimates_a_network(call, measured_once):
 
 
 def test_plan_proposes_local_steps_for_slow_links(call, measured_once):
-    code, out, _ = call("plan", "--nodes", 5, "--byzantine", 1, "--link", "1Mbit", "--steps", 64)
+    code, out, _ = call("plan", "--nodes", 5, "--byzantine", 1, "--link", "1Mbit", "--steps", 64, "--local-steps", 1)
     assert code == 0
     assert "--local-steps 4 --steps 16" in out
 

@@ -63,7 +63,7 @@ def test_text_stays_text_in_a_workbook(inputs, tmp_path):
     ("weights", "metadata", "code"),
     [
         (WEIGHTS, {}, "model.not-for-tables"),
-        (WEIGHTS, {"data": '{"version": 4}'}, "file.newer-format"),
+        (WEIGHTS, {"data": '{"version": 99}'}, "file.newer-format"),
         (WEIGHTS | {"0.bias": np.zeros(1)}, METADATA, "model.invalid-weights"),
     ],
 )

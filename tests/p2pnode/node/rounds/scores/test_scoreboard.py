@@ -35,7 +35,13 @@ def a_model():
 
 def optimizer(module):
     sgd = torch.optim.SGD(module.parameters(), 0.1)
-    return sgd, torch.optim.lr_scheduler.LambdaLR(sgd, lambda step: 1 if step < 6 * 3 else EXPLOSION)
+
+    def ascend_if_negative(stepping, *_):
+        for group in stepping.param_groups:
+            group["maximize"] = EXPLOSION < 0 and group["lr"] > 0.5
+
+    sgd.register_step_pre_hook(ascend_if_negative)
+    return sgd, torch.optim.lr_scheduler.LambdaLR(sgd, lambda step: 1 if step < 6 * 3 else abs(EXPLOSION))
 
 
 def make(home):
