@@ -34,12 +34,25 @@ class KeptJson(TypedDict):
 
 
 def kept_or_own(files: Home, choice: str | None) -> Home:
-    """Returns a view of the run with the chosen kept model, or `files` itself without a choice."""
-    return files if choice is None else with_kept_model(files, KeptModels.load(files).chosen(choice))
+    """Returns a view of the run with the chosen kept model, or `files` itself without a choice.
+
+    The run's last step can always be chosen, also if the home has not kept that model a second time.
+    """
+    if choice is None or (choice == str(last := _last_step(files)) and last not in _readable(files).scores):
+        return files
+    return with_kept_model(files, KeptModels.load(files).chosen(choice))
+
+
+def _last_step(files: Home) -> int | None:
+    return step_of(files.checkpoint) or step_of(files.model)
 
 
 def model_for_export(files: Home, *, has_code: bool) -> Home:
-    """Returns a view of the run with the model that stands for it, and says so if that is not its final one."""
+    """Returns a view of the run with the model that stands for it, and says so if that is not its final one.
+
+    Raises:
+        ConfigError: The training has diverged, and the home has no earlier model.
+    """
     from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE  # It loads torch.
 
     if (step := ended_with(files)) is not None:
@@ -54,7 +67,11 @@ def model_for_export(files: Home, *, has_code: bool) -> Home:
     if sound is not None:
         print_status("[yellow]warning[/]", "this is the model from before the weights began to grow")
         return with_model(files, files.sound_model)
-    return files
+    raise ConfigError(
+        f"{files.path}: the training has diverged, and the home has kept no earlier model",
+        remedy=f"train again. To get the ruined model all the same, add --kept {_last_step(files)}",
+        code="export.ruined",
+    )
 
 
 def _kept_of_unfinished(files: Home, *, has_code: bool) -> str | None:

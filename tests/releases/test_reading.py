@@ -72,7 +72,11 @@ def test_every_home_opens(archive, release, tmp_path, call, output):
         assert (status["run_state"] == runs[-1]["state"]) if has_status else (status["error"] == "node.not-running")
         for run in runs:
             model, report = (tmp_path / f"{number}-{run['run']}.{kind}" for kind in ("safetensors", "html"))
-            assert json.loads(output("export", home, model, "--run", run["run"], "--json"))["step"] == run["step"], home
+            words = ["export", home, model, "--run", run["run"], "--json"]
+            if "diverged" in (run["failure"] or ""):
+                assert json.loads(call(*words)[1]).get("step") != run["step"], "a ruined model needs a choice"
+                words += ["--kept", run["step"]]
+            assert json.loads(output(*words))["step"] == run["step"], home
             assert load_file(model)
             code, _, error = call("report", home, "--run", run["run"], "--out", report)
             if run["state"] == "stopped" and not has_status:
