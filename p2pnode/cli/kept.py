@@ -68,8 +68,8 @@ def model_for_export(files: Home, *, has_code: bool) -> Home:
         print_status("[yellow]warning[/]", "this is the model from before the weights began to grow")
         return with_model(files, files.sound_model)
     raise ConfigError(
-        f"{files.path}: the training has diverged, and the home has kept no earlier model",
-        remedy=f"train again. To get the ruined model all the same, add --kept {_last_step(files)}",
+        f"{files.path}: this run has failed with a ruined model, and has kept no earlier one",
+        remedy=f"train again. To get that model all the same, add --kept {_last_step(files)}",
         code="export.ruined",
     )
 

@@ -9,6 +9,8 @@ import pandas as pd
 import pytest
 from safetensors.numpy import load_file
 
+from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
+
 pytestmark = pytest.mark.long
 
 COUNTS = {
@@ -73,7 +75,7 @@ def test_every_home_opens(archive, release, tmp_path, call, output):
         for run in runs:
             model, report = (tmp_path / f"{number}-{run['run']}.{kind}" for kind in ("safetensors", "html"))
             words = ["export", home, model, "--run", run["run"], "--json"]
-            if "diverged" in (run["failure"] or ""):
+            if AGAINST_DIVERGENCE in (run["failure"] or ""):
                 assert json.loads(call(*words)[1]).get("step") != run["step"], "a ruined model needs a choice"
                 words += ["--kept", run["step"]]
             assert json.loads(output(*words))["step"] == run["step"], home
