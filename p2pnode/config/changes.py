@@ -271,11 +271,12 @@ def expulsion(genesis: Genesis, name: str) -> ChangeDocument:
 
 
 def with_proofs(genesis: Genesis, change: ChangeDocument, equivocators: Collection[str]) -> ChangeDocument:
-    """Returns the change, naming the proven equivocators that it removes if its lower f depends on them.
+    """Returns the change, naming the proven equivocators that it removes if the change depends on their proofs.
 
-    Any other change stays as it is.
+    That holds for a lower f under shared noise, and for any removal from a masked fit by Newton's method.
     """
-    if not genesis.recipe.shared_noise or change.f is None or change.f >= genesis.f:
+    lowers_f = genesis.recipe.shared_noise and change.f is not None and change.f < genesis.f
+    if not lowers_f and not (genesis.recipe.secure_aggregation and genesis.training.newton):
         return change
     return change.model_copy(update={"proven": tuple(name for name in change.remove if name in equivocators)})
 

@@ -17,7 +17,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, unless_bad
 from p2pnode.node.membership.decisions import ended_networks
 from p2pnode.node.membership.equivocators import expelled
-from p2pnode.node.repetition import repetitions
+from p2pnode.node.repetition import changed_sums, repetitions
 from p2pnode.protocols.committee import f_after_expulsion
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
@@ -61,8 +61,10 @@ def weakened_by_change(
 ) -> Iterator[Finding]:
     """Yields the ways in which changes during this run protect the site less. `accused` is as for `expelled`.
 
-    A member that leaves takes no protection away. Nor does a lower f, as far as proven equivocators have left.
+    A member that leaves takes no protection away, except as in `changed_sums`. Nor does a lower f, as far as proven
+    equivocators have left.
     """
+    yield from changed_sums(run, before, after, accused)
     liars_gone = expelled(run, after, accused) - expelled(run, before)
     for note in weakened(before, after, config):
         f_is_as_safe = after.f >= f_after_expulsion(before.f, liars_gone)

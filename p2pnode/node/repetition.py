@@ -9,17 +9,19 @@ Fresh masks do not hide a repetition, and neither does another seed: a small sit
 and the proposer chooses the batch. So a run counts as a repetition unless its first model is known to differ.
 
 With Newton's method, no model is different enough. The gradients add up to 0 at its end, and its matrices give their
-sum at any other model.
+sum at any other model. So the rule also holds for a change of the members within such a run. Only a proven equivocator
+may leave alone, and its sums then become known.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
-from p2pnode.config.genesis import Genesis
+from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.findings import Finding, unless_bad
 from p2pnode.legacy.formats import Format
 from p2pnode.node.membership.decisions import ended_networks
+from p2pnode.node.membership.equivocators import expelled_names
 from p2pnode.protocols.committee import masked_difference_min
 from p2pnode.storage.homes.home_files import write
 from p2pnode.storage.homes.runs import Runs
@@ -113,6 +115,31 @@ def repetitions(runs: Runs, genesis: Genesis, used_steps: Mapping[bytes, int]) -
     """Yields a refusal if the first round is still to come, and cannot sum the members of one that it may repeat."""
     if has_only_masks(genesis) and used_steps.get(genesis.network, 0) <= 1:
         yield from _refusal(_repeated(_known(runs, used_steps), genesis), genesis)
+
+
+def changed_sums(run: Home, before: Genesis, after: Genesis, accused: Collection[Member] = ()) -> Iterator[Finding]:
+    """Yields a refusal if a change gives a masked fit by Newton's method nearly the members of an earlier such fit.
+
+    Args:
+        run, accused: as for `expelled`.
+    """
+    if not (has_only_masks(after) and after.training.newton):
+        return
+    old, new = (set(Sums.of(one).members) for one in (before, after))
+    liars, own = set(expelled_names(run, after, accused)), after.first_network.hex()
+    earlier = [old, *(set(Sums.of(one).members) for one in ended_networks(run) if one.first_network.hex() == own)]
+    earlier += [set(one.last().at(0)) for key, one in _read(run).items() if one.newton and not key.startswith(own)]
+    differences = [(names ^ new) - liars for names in earlier if names]
+    if differences[0] and (few := next((one for one in differences if 0 < len(one) < _enough(after)), None)):
+        yield Finding(
+            "masks.same-start",
+            "bad",
+            "with Newton's method, the sums after this change would differ from earlier ones only by "
+            f"{', '.join(sorted(few))}. Their difference would reveal these sites' sums in spite of the masks",
+            f"add or remove at least {_enough(after)} sites at once, which hide each other; or, if all members may "
+            "read each site's sums, make the change in the next run, by `p2pnode next propose HOME "
+            "--no-secure-aggregation`. Only a proven equivocator can be removed alone",
+        )
 
 
 def require_same_sum(home: Home, earlier: Genesis, step: int, genesis: Genesis) -> None:

@@ -47,9 +47,14 @@ def expelled(run: Home, genesis: Genesis, accused: Collection[Member] = ()) -> i
     Args:
         accused: the members that an open proposal calls proven. They will count as proven if it is decided.
     """
+    return len(expelled_names(run, genesis, accused))
+
+
+def expelled_names(run: Home, genesis: Genesis, accused: Collection[Member] = ()) -> list[str]:
+    """Returns one name for each key that `expelled` counts."""
     present = {one for member in genesis.members for one in (member.name, member.public_key)}
     liars = [*(member for member, _ in _convictions(run, genesis)), *_called_proven(run, genesis), *accused]
-    return len({member.public_key for member in liars if member.name not in present} - present)
+    return [*{one.public_key: one.name for one in liars if present.isdisjoint((one.name, one.public_key))}.values()]
 
 
 def stored_proofs(run: Home, genesis: Genesis) -> list[ProofJson]:

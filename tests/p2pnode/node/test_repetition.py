@@ -7,10 +7,12 @@ from itertools import combinations
 import pytest
 import uvloop
 
+from p2pnode.config.changes import ChangeDocument, expulsion, next_genesis
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.node import repetition
 from p2pnode.node.admission import findings
 from p2pnode.node.membership.network_creation import genesis_of
-from p2pnode.node.repetition import SumRecorder, repeated_sum, require_same_sum
+from p2pnode.node.repetition import SumRecorder, changed_sums, repeated_sum, require_same_sum
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.runtime.build import build_node
 from p2pnode.protocols.rounds import sequence
@@ -141,3 +143,43 @@ def test_real_nodes_open_the_same_first_sum_again_and_say_whom_they_await(tmp_pa
         replace_genesis(home, second, None)
     uvloop.run(second_run())
     assert sums == {(one.network, tuple(range(first_count))) for one in (first, second)}
+
+
+def masked_fit(folder, count):
+    """Returns eight cards, and a home in a masked run of Newton's method among the first of them."""
+    everyone, (home, *_) = found_network(folder, 8, recipe=MASKED)
+    data = {"target": {"name": "y", "categories": ["0", "1"]}, "columns": [{"name": "x"}], "statistics": "agreed"}
+    recipe = MASKED | {"local_steps": 1}
+    run(home, genesis := following(everyone.members[:count], 1, 0, recipe, task="table", data=data, newton=True))
+    return everyone.members, home, genesis
+
+
+def changed(genesis, members):
+    add = tuple(one for one in members if one not in genesis.members)
+    remove = tuple(sorted(one.name for one in genesis.members if one not in members))
+    return next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), add=add, remove=remove), 1)
+
+
+def test_no_two_networks_of_a_masked_fit_by_newton_differ_by_few_members(tmp_path, monkeypatch):
+    cards, home, first = masked_fit(tmp_path, 4)
+    assert "only by node4" in refusals(home, changed(first, cards[:5]))[0]
+    assert "only by node3" in refusals(home, changed(first, cards[:3]))[0]
+    accepted = 0
+    for seed in range(20):
+        draw, networks = random.Random(seed), [first]
+        monkeypatch.setattr(repetition, "ended_networks", lambda _, networks=networks: networks[:-1])
+        for _ in range(6):
+            members = [cards[at] for at in sorted([0, *draw.sample(range(1, 8), draw.randint(2, 7))])]
+            if {*members} != {*networks[-1].members}:
+                after = changed(networks[-1], members)
+                networks += [after] * (not [*changed_sums(home, networks[-1], after)])
+        accepted += len(networks) - 1
+        assert not any(0 < len({*one.members} ^ {*other.members}) < 3 for one, other in combinations(networks, 2))
+    assert 20 < accepted < 100
+
+
+def test_proven_equivocator_leaves_a_masked_fit_alone(tmp_path):
+    cards, home, first = masked_fit(tmp_path, 5)
+    assert (change := expulsion(first, "node4")).proven == ("node4",)
+    assert not [*changed_sums(home, first, next_genesis(first, change, 1), [cards[4]])]
+    assert [*changed_sums(home, first, changed(first, cards[:3]), [cards[4]])]
