@@ -17,11 +17,8 @@ from p2pnode.sitedata.evaluation.comparison import REFERENCE, format_of
 _ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
 _CHANGE_FORMS = {"accuracy": ("+.0%", "+.2%"), **dict.fromkeys(("AUC", "C-index"), ("+.3f", "+.5f"))}
 _GUESSES = {"accuracy": "commonest class", "deviance": "mean rate"}
-_RATIOS: dict[Literal["odds_ratio", "hazard_ratio", "rate_ratio"], str] = {
-    "odds_ratio": "log-odds",
-    "hazard_ratio": "log-hazard",
-    "rate_ratio": "log-rate",
-}
+_RATIOS: tuple[Literal["odds_ratio", "hazard_ratio", "rate_ratio"], ...] = "odds_ratio", "hazard_ratio", "rate_ratio"
+_UNITS = {"accuracy": "log-odds", "AUC": "log-odds", "C-index": "log-hazard", "deviance": "log-rate"}
 _CODES: dict[Literal["missing", "zero"], str] = {"missing": "a missing value", "zero": "0"}
 _TERMS_MAX = 30
 
@@ -74,7 +71,8 @@ def joining(worth: JoiningJson, width: int, names: Names | None = None, *, coeff
     if "Brier score" in everyone.get("measures", {}):
         parts.append(Text("The answer rests on the AUC and the Brier score, the mean squared error of the risks."))
     parts += _on_all_rows(everyone, sites, worth["measure"])
-    parts += _coefficients(sites[0]["comparison"].get("coefficients", ()) if coefficients else ())
+    first = sites[0]["comparison"]
+    parts += _coefficients(first.get("coefficients", ()) if coefficients else (), _UNITS.get(first["measure"]))
     return Group(*parts, *(Text.assemble(("advice ", "yellow"), line) for line in everyone.get("advice", ())), Text())
 
 
@@ -121,28 +119,28 @@ def _on_all_rows(everyone: AllRowsJson, sites: Sequence[JoinedSiteJson], main: s
         yield Text("Pooled, the linear model has the {measure} {linear:.3f}, and the MLP {mlp:.3f}.".format(**models))
 
 
-def _coefficients(terms: Sequence[CoefficientJson]) -> Iterator[RenderableType]:
+def _coefficients(terms: Sequence[CoefficientJson], unit: str | None) -> Iterator[RenderableType]:
     if terms:
         yield Text("\nCoefficients of the joined model:", "bold")
-        yield coefficient_table(terms[:_TERMS_MAX])
+        yield coefficient_table(terms[:_TERMS_MAX], unit)
         if terms[_TERMS_MAX:]:
             yield Text(f"The report and `p2pnode coefficients` have all {len(terms):,}.")
 
 
-def coefficient_table(terms: Sequence[CoefficientJson]) -> Group:
+def coefficient_table(terms: Sequence[CoefficientJson], unit: str | None) -> Group:
     """Shows entries of the form of `Coefficient`, and what `predict` does to the cells before it applies them."""
     digits = _digits(terms)
     kind = next((key for key in _RATIOS if any(term.get(key) is not None for term in terms)), None)
-    table = _table("term", *((_RATIOS[kind], kind.replace("_", " ")) if kind else ("coefficient",)))
+    table = _table("term", unit or "coefficient", *([kind.replace("_", " ")] if kind else []))
     if has_gaps := any(term.get("undetermined") for term in terms):
         table.add_column()
     for term in terms:
-        if kind == "odds_ratio" and term["term"] == "intercept":
+        if unit == "log-odds" and term["term"] == "intercept":
             table.add_row(Text(f"class {term['of']}, against the first class", "italic"))
         ratio = ["" if term[kind] is None else f"{term[kind]:.4g}"] if kind else []
         gap = ["no estimate" if term.get("undetermined") else ""] * has_gaps
         table.add_row(Text(term["term"]), f"{term['value']:+.{digits}g}", *ratio, *gap)
-    reference = [Text(f"The intercept only sets the reference: {REFERENCE}.")] if kind == "hazard_ratio" else []
+    reference = [Text(f"The intercept only sets the reference: {REFERENCE}.")] if unit == "log-hazard" else []
     return Group(table, *reference, *_preparation(terms, digits))
 
 

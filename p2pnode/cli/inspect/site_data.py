@@ -29,6 +29,8 @@ commands = typer.Typer()
 
 _APPROXIMATE = "gradient descent has trained this model, so its coefficients may be far short of the estimate"
 
+_UNITS = {"logistic": "log-odds", "multinomial": "log-odds", "cox": "log-hazard", "poisson": "log-rate"}
+
 
 @commands.command()
 @flatten_options
@@ -140,7 +142,7 @@ def coefficients(
     model: Annotated[Path, typer.Argument(help="A linear model that was trained on tables, from `export`.")],
     as_json: AsJson = False,
 ) -> None:
-    """Print a linear model's coefficients in the columns' own units, with odds, hazard or rate ratios.
+    """Print a linear model's coefficients in the columns' own units, with ratios if its run had estimates.
 
     They reproduce the model's predictions. For a paper, `p2pnode estimates` has the estimates with their intervals.
 
@@ -148,6 +150,7 @@ def coefficients(
 
       p2pnode coefficients model.safetensors
     """
+    from p2pnode.config.newton import regression_of
     from p2pnode.sitedata.tables.model import TableModel
     from p2pnode.sitedata.tables.regression.undetermined import notes_on_model
 
@@ -159,9 +162,12 @@ def coefficients(
         )
     converged = None if loaded.outcome is None else loaded.outcome.converged
     result = {"coefficients": found, "converged": converged, **_left_out(model), **warn_of_file(model)}
-    print_result(result, lambda _: coefficient_table(found), as_json=as_json)
+    unit = _UNITS.get(regression_of(loaded.schema))
+    print_result(result, lambda _: coefficient_table(found, unit), as_json=as_json)
     notes = [_APPROXIMATE] if loaded.outcome is None else notes_on_model(loaded.schema, loaded.scaler, loaded.outcome)
-    if loaded.outcome is not None and loaded.outcome.estimates is not None:
+    if loaded.has_ratios:
         notes.append("one site can move these coefficients far. For effects, `p2pnode estimates` has safe intervals")
+    else:
+        notes.append("this model's run had no estimates, so its coefficients only serve to predict")
     for note in notes:
         print_status("[yellow]note[/]", note)

@@ -108,14 +108,12 @@ function drawJoining(into, worth, study) {
     // A column that lies far from 0, such as a year, needs more digits, because its term and the intercept cancel.
     const offsets = terms.filter(({ clip }) => clip && clip[1] > clip[0]).map(({ clip: [low, high] }) => Math.abs(low + high) / (high - low));
     const digits = 6 + Math.floor(Math.log10(Math.max(1, ...offsets)));
-    const [ratio, unit] = {
-      accuracy: ["odds", "Each adds to the log-odds of its class against the first class."],
-      "C-index": ["hazard", "Each adds to the logarithm of the hazard. The intercept only sets the reference: a patient with the fill value of each number, and the first category of each other column."],
-      deviance: ["rate", "Each adds to the logarithm of the rate."],
-    }[worth.measure] ?? [null, "Each adds to the prediction."];
-    // Beside the study's estimates, the model's own ratios would be taken for them.
-    const ratios = ratio && !study.has_estimates;
-    const caveat = study.has_estimates ? "They are not the study’s estimates, and are only for computing predictions: the model is another fit, of the training rows alone." : "They have no standard errors, and show no causes.";
+    const unit = {
+      accuracy: "Each adds to the log-odds of its class against the first class.",
+      "C-index": "Each adds to the logarithm of the hazard. The intercept only sets the reference: a patient with the fill value of each number, and the first category of each other column.",
+      deviance: "Each adds to the logarithm of the rate.",
+    }[worth.measure] ?? "Each adds to the prediction.";
+    const caveat = study.has_estimates ? "They are not the study’s estimates, and are only for computing predictions: the model is another fit, of the training rows alone." : "They are no estimates of effects, and are only for computing predictions.";
     const filled = new Set(terms.filter((one) => one.clip).map((one) => one.column));
     const label = (one) => (filled.has(one.column) && !one.clip ? `${one.column} missing` : one.term);
     const gaps = terms.some((one) => one.undetermined);
@@ -124,8 +122,8 @@ function drawJoining(into, worth, study) {
     formula.append(
       element("summary", "Coefficients of the prediction model"),
       element("p", `They are in the columns’ own units. ${unit} ${caveat}`, "note"),
-      table("Coefficients", ["term", "outcome", "coefficient", ...(ratios ? [`${ratio} ratio`] : []), ...(gaps ? ["remark"] : [])],
-        terms.map((one) => [label(one), outcome(one.of, one.of), number(one.value, digits), ...(ratios ? [number(one[`${ratio}_ratio`], 4)] : []), ...(gaps ? [one.undetermined ? "no estimate" : ""] : [])])),
+      table("Coefficients", ["term", "outcome", "coefficient", ...(gaps ? ["remark"] : [])],
+        terms.map((one) => [label(one), outcome(one.of, one.of), number(one.value, digits), ...(gaps ? [one.undetermined ? "no estimate" : ""] : [])])),
       ...preparation(terms, digits),
     );
     return [formula];

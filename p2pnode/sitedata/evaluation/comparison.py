@@ -149,7 +149,7 @@ class Coefficient:
         of: the class whose log-odds the term adds to, or the target's name if the target has no classes.
         value: what the term adds to the predicted number, log-hazard, log-rate, or log-odds against the first class.
         odds_ratio, hazard_ratio, rate_ratio: `exp(value)`. Only the one that suits the kind of model is set, and the
-            intercept has none.
+            intercept has none. Nor has any term if the run had no estimates.
         column: the name of the term's column, or None for the intercept.
         clip: the bounds to which the model clips the column's numbers, in the column's unit. Only a term per unit has
             them.

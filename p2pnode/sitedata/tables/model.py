@@ -148,6 +148,11 @@ class TableModel:
             return f"hazard ratio of {name}"
         return f"predicted {name}" + ("" if exposure is None else f" per unit of {exposure.name}")
 
+    @property
+    def has_ratios(self) -> bool:
+        """Only a run with estimates learns whether a site's table is in doubt, so no other model has ratios."""
+        return self.outcome is not None and self.outcome.estimates is not None
+
     @cached_property
     def transform(self) -> OutputTransform:
         """Cox's loss leaves the level of the outputs open. So its hazards are relative to `comparison.REFERENCE`."""
@@ -188,7 +193,8 @@ class TableModel:
     def _coefficient(self, term: Term, of: str, weights: Numbers, *, undetermined: bool) -> Coefficient:
         value, schema = term.effect(weights), self.schema
         # An empty cell without an indicator changes the prediction, but the model has no input to learn that effect.
-        ratio = math.exp(value) if value < 700 and term.input is not None and not undetermined else None
+        has_ratio = self.has_ratios and value < 700 and term.input is not None and not undetermined
+        ratio = math.exp(value) if has_ratio else None
         bounds = term.centre - SCALED_MAX * term.scale, term.centre + SCALED_MAX * term.scale
         return Coefficient(
             term.name,

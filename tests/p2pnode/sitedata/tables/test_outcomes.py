@@ -94,10 +94,9 @@ def poisson_objective(sites):
 
 
 @pytest.mark.parametrize(
-    ("table", "options", "objective", "ratio"),
-    [(survival, COX, cox_objective, "hazard_ratio"), (counts, POISSON, poisson_objective, "rate_ratio")],
+    ("table", "options", "objective"), [(survival, COX, cox_objective), (counts, POISSON, poisson_objective)]
 )
-def test_unlike_sites_reach_the_estimate_of_their_pooled_rows(init, table, options, objective, ratio):
+def test_unlike_sites_reach_the_estimate_of_their_pooled_rows(init, table, options, objective):
     homes = init([table(0, 120), table(1, 190)], *options, "--no-newton")
     tasks, trainers = descend_together(homes)
     sites = [load_table(tasks[0].schema, table_of(home), None, None, by_schema=True).train for home in homes]
@@ -105,8 +104,8 @@ def test_unlike_sites_reach_the_estimate_of_their_pooled_rows(init, table, optio
     pooled = tasks[0].trained(tasks, NodeConfig.load(homes[0].config), lambda: False)
     for module in (trainers[0].module, pooled):
         _, age, arm, _ = tasks[0].coefficients(module)
-        assert (getattr(age, ratio), getattr(arm, ratio)) == pytest.approx(np.exp(best[1:]), rel=1e-3)
-        assert age.odds_ratio is None
+        assert (age.value, arm.value) == pytest.approx(best[1:], abs=1e-3)
+        assert {age.odds_ratio, age.hazard_ratio, age.rate_ratio} == {None}
 
 
 @pytest.mark.nightly
@@ -129,7 +128,7 @@ def test_sites_and_testnet_compare_by_the_outcomes_own_measure(init, table, opti
 def test_site_without_an_event_trains_and_is_told_why_it_has_no_c_index(init):
     homes = init([survival(0), survival(1).assign(died=0)], *COX, "--steps=2", "--local-steps=9")
     tasks, trainers = descend_together(homes)
-    assert tasks[1].coefficients(trainers[1].module)[2].hazard_ratio < 1
+    assert tasks[1].coefficients(trainers[1].module)[2].value < 0
     shared = [TrainerExaminer(trainer, 20, lambda: False).score(2) for trainer in trainers]
     assert [(score.samples, list(score.metrics)) for score in shared] == [(20, ["C-index"]), (20, [])]
     with raises("table.no-comparable-pairs"):
@@ -306,7 +305,7 @@ def test_hazard_ratios_are_against_the_reference_patient_whatever_the_bias(call)
     assert_quoted("docs/reference/survival-and-counts.md", "row,hazard", found.to_csv(index=False), "cens|died")
     assert "C-index 0.667 on the 3 rows" in said
     assert "no level to adjust" in predicted(call, *model, survival(), "--calibrate=new.csv")[1]
-    assert re.search(r"arm = b, against a +-0.693147 +0.5\n", call("coefficients", "model")[1])
+    assert re.search(r"(?s)log-hazard\n.*arm = b, against a +-0.693147\n", call("coefficients", "model")[1])
 
 
 def test_counts_are_rates_times_exposures_and_can_be_calibrated(call):

@@ -95,7 +95,7 @@ def test_sites_sign_the_model_and_the_estimates_of_their_pooled_rows(init, call)
     assert [(fit["sites"], fit["rows"]) for fit in found["fits"][:2]] == [(["a", "b", "c"], 1350), (["b", "c"], 450)]
 
     assert (drug["gap"], drug["ratio"]) == ("no contrast", None)
-    assert TableModel.load(homes[0].model).coefficients()[3].odds_ratio is None
+    assert [bool(one.odds_ratio) for one in TableModel.load(homes[0].model).coefficients()[1:]] == [True, True, False]
     assert any("'drug'" in note for note in results[0].data_notes)
     assert "'drug'" in call("coefficients", homes[0].model)[2]
 
@@ -130,6 +130,7 @@ def test_masked_sites_reach_the_estimate_and_say_why_they_have_no_intervals(init
     homes, _ = init("--secure-aggregation", "--steps=36")
     train(homes)
     assert_at_the_estimate(homes[0])
+    assert {one.odds_ratio for one in TableModel.load(homes[0].model).coefficients()} == {None}
     with raises("estimates.none", match="masks"):
         read_estimates(homes[0])
 
