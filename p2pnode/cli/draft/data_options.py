@@ -24,7 +24,7 @@ from p2pnode.findings import Finding, Refusal
 from p2pnode.sitedata.picture_folders import NO_TABLE, refuse_pictures
 from p2pnode.sitedata.schema_file import load_schema, outcome_words
 from p2pnode.sitedata.tables.schedule import TABLE_DEFAULTS
-from p2pnode.sitedata.wording import listed
+from p2pnode.sitedata.wording import Doubt, listed
 from p2pnode.training.tasks.registry import TASKS
 
 if TYPE_CHECKING:
@@ -136,12 +136,14 @@ class DataPlan:
         sites: for each table, entries for the `node.toml` of its site. Files are `Path`s.
         rows: for each table, its training rows, or their persons if `--privacy` protects these.
         class_counts: the training rows of each class in all tables.
+        doubts: those about the tables together, which no node can raise.
     """
 
     schema: DataSchema | None = None
     sites: Sequence[dict[str, Any]] = field(default_factory=list)
     rows: Sequence[int] = ()
     class_counts: Sequence[int] = ()
+    doubts: Sequence[Doubt] = ()
 
     @property
     def is_of_tables(self) -> bool:
@@ -323,6 +325,7 @@ def plan_tables(
         ConfigError: if options contradict each other, or a table does not fit.
     """
     from p2pnode.sitedata.statistics import Scaler, combine
+    from p2pnode.sitedata.tables.doubts import between_tables
     from p2pnode.sitedata.tables.rows import target_of
 
     _refuse(data, ("classes",), "the target of a table has the classes")
@@ -366,7 +369,8 @@ def plan_tables(
     classes = range(len(target_of(schema).classes))
     class_counts = [sum(int((one.train[:, -1] == number).sum()) for one in tables) for number in classes]
     rows = [round(one.shares_of_persons.sum()) if private else len(one.train) for one in tables]
-    return DataPlan(checked, sites, rows, class_counts)
+    trained = {path: one.train for (path, _), one in zip(_files(data), tables, strict=True)}
+    return DataPlan(checked, sites, rows, class_counts, between_tables(schema, trained, data.confirm or ()))
 
 
 def _without_traces(schema: DataSchema) -> DataSchema:

@@ -259,6 +259,7 @@ def _values(chosen: Choices, facts: Facts, spec: TaskSpec | None, plan: DataPlan
     if facts.source == "task" and balances_by_default(chosen, facts.f):
         facts = replace(facts, balanced=True)
     if plan.is_of_tables:
+        from p2pnode.sitedata.tables.doubts import require_answers
         from p2pnode.sitedata.tables.model import layer_sizes  # it loads Arrow
 
         assert plan.schema is not None
@@ -266,6 +267,7 @@ def _values(chosen: Choices, facts: Facts, spec: TaskSpec | None, plan: DataPlan
         if chosen.newton:
             note_weights_of_newton(chosen, tell)
             if not chosen.secure_aggregation:
+                require_answers(plan.doubts)
                 print_status("[bold]shared[/]", _SUMS)
         wishes, defaults = _schedule_of_tables(chosen, plan.schema)
         parameters = sum((inputs + 1) * outputs for inputs, outputs in layer_sizes(plan.schema))

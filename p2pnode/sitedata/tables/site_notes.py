@@ -45,7 +45,7 @@ def of_table(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]
     if design := design_note(values, schema, rows):
         yield Doubt.about(design.column, f"{values.cells.path}: {design}")
     if schema.group is None:
-        yield from _repeats(values, rows)
+        yield from _repeats(values, schema.target.name, rows)
 
 
 def of_column(values: Values, column: Column, cells: Numbers) -> Iterator[str]:
@@ -132,7 +132,7 @@ def _unused_entries(values: Values, name: str, times: Numbers) -> Numbers | None
     return survey.numbers if survey.are_numbers and np.mean(survey.numbers < times) > _MOST else None
 
 
-def _repeats(values: Values, rows: Numbers) -> Iterator[str]:
+def _repeats(values: Values, target: str, rows: Numbers) -> Iterator[Doubt]:
     path, flattering = values.cells.path, "Training and test rows then share patients, which flatters the model"
     for name, column in zip(values.cells.names, values.cells.columns, strict=True):
         if repeated_patients(name, column):
@@ -146,7 +146,8 @@ def _repeats(values: Values, rows: Numbers) -> Iterator[str]:
         counts = (np.unique(cells, return_counts=True)[1] for cells in different.T)
         alike = np.prod([((count * (count - 1)).sum() + 1) / len(different) ** 2 for count in counts])
         if len(different) > _ROWS_MIN and alike * len(sample) ** 2 < copies / 50:  # chance explains few of them
-            yield (
-                f"{path}: {copies:,} rows repeat other rows. {flattering}. Remedy: remove the copies, or name the "
-                "patients' column by --group"
+            yield Doubt.about(
+                target,
+                f"{path}: {copies:,} rows repeat other rows, so their {target!r} counts more than once. {flattering}. "
+                "Remedy: remove the copies, or name the patients' column by --group",
             )

@@ -3,6 +3,7 @@
 Examples are codes or units that differ between sites, and features that leak the target.
 """
 
+from collections.abc import Mapping
 from itertools import combinations
 from statistics import NormalDist
 
@@ -13,7 +14,7 @@ from p2pnode.sitedata.evaluation.measures import ranks
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.schema.missing_codes import codes_in_files
 from p2pnode.sitedata.tables.schema.survey import FEW, Survey
-from p2pnode.sitedata.wording import listed
+from p2pnode.sitedata.wording import Doubt, listed
 from p2pnode.system.user_text import quoted_name
 
 _ROWS_MIN = 20
@@ -29,12 +30,11 @@ def _by_file(survey: Survey, cells: Numbers) -> list[tuple[str, Numbers]]:
     return [(str(file.cells.path), cells[sites == i]) for i, file in enumerate(survey.files)]
 
 
-def _chance_max(survey: Survey) -> float:
+def _chance_max(files: int, columns: int) -> float:
     """Returns how likely by chance a pattern may be in each of two files, if both together are to get a note.
 
     More files and columns offer more occasions. With this bound, alike files get such a note in about 1 % of tables.
     """
-    files, columns = len(survey.files), len(survey.files[0].cells.names)
     return float((0.01 / (files * (files - 1) / 2 * columns)) ** 0.5)
 
 
@@ -97,7 +97,8 @@ def differing_codes(survey: Survey, column: Column, cells: Numbers) -> str | Non
         if differ:
             sizes = np.bincount(np.unique(np.r_[ones, others], return_inverse=True)[1], np.r_[counts, their_counts])
             shares = counts.sum() / sizes.sum(), their_counts.sum() / sizes.sum()
-            differ = max(map(_chance_of_own_codes, (sizes, sizes), shares, only)) < _chance_max(survey)
+            chance = max(map(_chance_of_own_codes, (sizes, sizes), shares, only))
+            differ = chance < _chance_max(len(files), len(survey.files[0].cells.names))
         if min(len(ones), len(others)) > 1 and (shifted or differ):
             aliases = "list `aliases` in the schema, or " if column.categories and not {*ones} & {*others} else ""
             is_long = max(len(ones), len(others)) > FEW and own.any() and theirs.any()
@@ -132,23 +133,37 @@ def differing_meaning(survey: Survey, column: Column, cells: Numbers, target: Co
     if not column.classes:
         codes = codes_in_files([part for _, part in _by_file(survey, cells)])
         cells = np.where(np.isin(cells, codes), np.nan, cells)
-    middles, trends = [], []
-    for (path, part), (_, outcome) in zip(_by_file(survey, cells), _by_file(survey, truth), strict=True):
+    middles = []
+    for path, part in _by_file(survey, cells):
         if (known := ~np.isnan(part)).sum() >= _ROWS_MIN:
             middles.append((path, *np.percentile(part[known], [10, 50, 90])))
-        if (known := known & ~np.isnan(outcome)).sum() >= _ROWS_MIN and len(target.classes) <= 2:
-            trends.append((correlation(part[known], outcome[known]) * known.sum() ** 0.5, path))
     for one, other in combinations(sorted(middles, key=lambda middle: middle[2]), 2):
         if survey.different > FEW and one[3] < other[1]:
             return (
                 f"column {column.name!r} is about {one[2]:.4g} in {one[0]}, but {other[2]:.4g} in {other[0]}. If the "
                 "units differ, convert one file"
             )
-    clear = max(3, -NormalDist().inv_cdf(_chance_max(survey) / 2))
+    pairs = dict(_by_file(survey, np.column_stack([cells, truth])))
+    return reversed_codes(column, target, pairs, len(survey.files[0].cells.names))
+
+
+def reversed_codes(column: Column, target: Column, files: Mapping[str, Numbers], columns: int) -> Doubt | None:
+    """Returns a doubt if a feature clearly rises with the target in one file and falls with it in another.
+
+    Args:
+        files: for each path, the feature and the target of each row.
+        columns: the number of columns in a file.
+    """
+    if len(files) < 2 or max(len(column.classes), len(target.classes)) > 2:
+        return None
+    known = {path: rows[~np.isnan(rows).any(axis=1)] for path, rows in files.items()}
+    trends = [(correlation(*rows.T) * len(rows) ** 0.5, path) for path, rows in known.items() if len(rows) >= _ROWS_MIN]
+    clear = max(3, -NormalDist().inv_cdf(_chance_max(len(files), columns) / 2))
     if trends and min(trends)[0] < -clear and max(trends)[0] > clear:
-        return (
+        return Doubt.about(
+            column.name,
             f"column {column.name!r} rises with the target in {max(trends)[1]}, but falls in {min(trends)[1]}. If one "
-            "file has the codes of this column or of the target the other way round, recode it"
+            "file has the codes of this column or of the target the other way round, recode it",
         )
     return None
 

@@ -3,6 +3,7 @@
 import asyncio
 import io
 import json
+import re
 import shutil
 
 import numpy as np
@@ -302,3 +303,19 @@ def test_members_can_change_only_the_steps_of_the_schedule(init):
     assert next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), steps=50), 3).training.steps == 50
     with raises("change.no-schedule"):
         next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), lr=0.5), 3)
+
+
+def test_copied_rows_and_reversed_codes_need_an_answer(call, tmp_path):
+    frame = patients(0).drop(columns=["waist", "drug"]).assign(age=np.random.default_rng(1).normal(60, 9, 900).round(2))
+    frame["ill"] = 1 * (frame.weight + np.random.default_rng(2).normal(0, 20, 900) > 80)
+    for name, rows in ("a", frame), ("copied", pd.concat([frame] * 2)), ("reversed", frame.assign(ill=1 - frame.ill)):
+        rows.to_csv(tmp_path / f"{name}.csv", index=False)
+
+    def init(folder, other, *options):
+        tables = [f"--table={tmp_path}/{name}.csv" for name in ("a", other)]
+        code, _, err = call("init", tmp_path / folder, *places("ab"), *tables, "--target=ill", *options)
+        return code, re.findall(r"--confirm (\w+)", " ".join(err.split()))
+
+    assert init("1", "copied") == (0, ["ill"])
+    assert init("2", "reversed") == (2, ["weight"])
+    assert init("3", "reversed", "--confirm=weight") == init("4", "reversed", "--no-newton") == (0, [])
