@@ -12,7 +12,7 @@ import typer
 from p2pnode.cli.console import print_status
 from p2pnode.cli.flags import Repeated
 from p2pnode.cli.options import names
-from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema, is_of_tables, value_key
+from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema, is_of_tables
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
@@ -49,9 +49,6 @@ _FILES_OF_TASKS = ("*-ubyte*", "*.bin", "cifar-10-batches-bin")
 """What the built-in tasks read. A folder of several data sets may hold these beside pictures."""
 
 _OF_OUTCOMES = ("time", "counts", "exposure")
-
-_PAIRS = ("0", "1"), ("no", "yes"), ("n", "y"), ("false", "true"), ("female", "male"), ("f", "m")
-"""A private schema lists both categories of such a pair in this spelling, whichever of them the rows have."""
 
 
 def _several_targets(*targets: str) -> Refusal:
@@ -341,7 +338,7 @@ def plan_tables(
     is_inferred = schema is None
     schema = (schema or inferred_schema(data.table or [], data)).with_model(data.model)
     require_compatible(chosen | {"facts": replace(chosen.facts, schema=schema)})
-    schema = _without_traces(schema) if private and is_inferred else schema
+    schema = _without_traces(schema, data) if private and is_inferred else schema
     reports, tables = _checked_tables(schema, data, private=private)
     if data.schema is not None or chosen.start is not None:
         _note_rare_values(schema, data)
@@ -373,29 +370,13 @@ def plan_tables(
     return DataPlan(checked, sites, rows, class_counts, between_tables(schema, trained, data.confirm or ()))
 
 
-def _without_traces(schema: DataSchema) -> DataSchema:
-    """Returns an inferred schema in a form that quotes no cell, and does not show whether any is empty.
+def _without_traces(schema: DataSchema, data: Data) -> DataSchema:
+    from p2pnode.sitedata.tables.rows import open_table
+    from p2pnode.sitedata.tables.schema.private_schema import without_traces
 
-    Raises:
-        ConfigError: if it needs values from the cells, for which no noise pays.
-    """
-    fixed, quoting = [], []
-    for one in schema.row_columns:
-        pair = next((pair for pair in _PAIRS if {*map(value_key, one.categories)} <= {*pair}), None)
-        is_feature = one in schema.columns
-        if pair is None or one.missing or one.zero or (one.other and not is_feature):
-            quoting.append(one.name)
-        changes = {"categories": pair, "other": is_feature} if one.categories else {}
-        fixed.append(one.model_copy(update=changes | {"indicator": is_feature, "codes": ()}))
-    if quoting:
-        raise ConfigError(
-            f"--privacy: all members would see the categories, or the codes for missing values, that the rows have in "
-            f"{listed(quoting)}",
-            remedy="draft a schema by `p2pnode schema`, let it list all values that are possible whichever of them "
-            "occur here, and give it as --schema",
-            code="privacy.schema",
-        )
-    return schema.model_copy(update={"columns": tuple(fixed[: len(schema.columns)]), "target": fixed[-1]})
+    files = [open_table(path, schema, data.decimal, data.encoding) for path in data.table or ()]
+    ignore, categories = (names(one) if one else () for one in (data.ignore, data.categories))
+    return without_traces(schema, files, ignore, categories, has_named_group=data.group is not None)
 
 
 def _private_statistics(
