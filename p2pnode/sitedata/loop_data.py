@@ -20,7 +20,7 @@ from p2pnode.sitedata.label_skew import skew_notes
 from p2pnode.sitedata.names import class_names, column_names
 from p2pnode.sitedata.own_data import digest_of, feature_matrix, require_no_infinity
 from p2pnode.sitedata.site import Counts, SiteData, Split, scale
-from p2pnode.sitedata.spot_check import marks_of, spot_check
+from p2pnode.sitedata.spot_check import is_subset, marks_of, spot_check
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.training.datasets.randomness import held_generators, rewound
 from p2pnode.training.datasets.samples import Samples
@@ -97,6 +97,7 @@ class LoopData:
         notes = skew_notes(genesis, self._samples, len(self._classes), script=True) if whole else []
         site = SiteData(home, genesis, Counts(len(self), len(self), 0), digest, notes, opening, description)
         site.marks = partial(_marks, self._samples, self._rows)
+        site.is_part = len(self) < len(self._samples) or is_subset(self._samples)
         return site
 
     def _numbers(self) -> list[Numbers]:

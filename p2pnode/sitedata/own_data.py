@@ -20,7 +20,7 @@ from p2pnode.sitedata.feature_size import magnitude_of
 from p2pnode.sitedata.names import class_names, class_numbers, column_names, column_order
 from p2pnode.sitedata.site import CommonStatistics, Counts, SiteData, read_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
-from p2pnode.sitedata.spot_check import marks_of, spot_check
+from p2pnode.sitedata.spot_check import is_subset, marks_of, spot_check
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.wording import listed
 from p2pnode.training.datasets.batches import Batch, inputs_and_labels, tensors_in
@@ -90,7 +90,7 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
             )
     free = task.personal is not None and frees_outputs(task.model(seed=0), task.personal)
     site = SiteData(home, genesis, counts, digest + spots, notes, opening, None if free else description)
-    site.marks = marks
+    site.marks, site.is_part = marks, is_subset(task.train)
     return SiteTask.of(replace(task, train=sets["data"], test=sets.get("test", sets["data"])), site, rows, classes)
 
 

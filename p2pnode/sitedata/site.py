@@ -208,6 +208,7 @@ class SiteData:
         calibration: measures the final model's calibration on the site's test rows; None if its data are no table.
         roc: measures the final model's ROC curves on these rows.
         marks: returns the hashes of its rows before any scaling, or None if it cannot tell them apart.
+        is_part: as in `keep_split`.
         cohort: the summary of its table, which stays in the home; None if its data are no table.
         outcome: how Newton's method has ended, once it has.
     """
@@ -230,6 +231,7 @@ class SiteData:
         self.calibration: Callable[[], tuple[Calibration | None, list[str]]] | None = None
         self.roc: Callable[[], tuple[Roc, ...]] = tuple
         self.marks: Callable[[], Split | None] = lambda: None
+        self.is_part = False
         self.cohort: Cohort | None = None
         self.outcome: ModelOutcome | None = None
         self._log: Log | None = None

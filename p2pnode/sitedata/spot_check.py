@@ -102,22 +102,32 @@ def scored_rows(home: Home, network: str, trains: NDArray[np.uint64], tests: NDA
     return unseen | bool(2 * unseen.sum() <= len(_unpacked(before.tested)))
 
 
-def keep_split(home: Home, network: str, samples: int, digest: str, split: Split | None, *, has_trained: bool) -> None:
+def keep_split(
+    home: Home,
+    network: str,
+    samples: int,
+    digest: str,
+    split: Split | None,
+    *,
+    has_trained: bool,
+    is_part: bool = False,
+) -> None:
     """Remembers the rows with which a run starts, unless it may have trained on its test rows. New rows may be added.
 
-    Data without marks count as split anew if they differ, although they have as many samples as before.
+    Data without marks count as split anew if they differ, unless they are whole and their number has changed.
 
     Args:
         network: the hash with which the run began.
         samples, digest: of the training data.
         has_trained: whether the node has taken part in a step of this run.
+        is_part: whether indices choose the training data. A random split of more samples chooses quite other ones.
 
     Raises:
         ConfigError: if training rows are gone, and other test rows have appeared or the test rows are unknown.
     """
     now = _RunRows(network=network, samples=samples, digest=digest)
     before = _before(home, network) if has_trained else None
-    is_split_anew = before is not None and before.samples == samples and before.digest != digest
+    is_split_anew = before is not None and (is_part or before.samples == samples) and before.digest != digest
     if split is not None and sum(len(marks) for marks in split if marks is not None) <= _MARKS_MAX:
         trains, tests = split
         trained = _unpacked((before or now).trained)
@@ -150,6 +160,11 @@ def spot_check(samples: Samples, rows: Tensor | None = None, *, reads: bool = Tr
             first, again = (_read(samples) for _ in range(2))
             parts += [first] if first == again else []  # it may have a generator of its own
     return blake3.blake3(b"".join(parts)).hexdigest(8) if parts else ""
+
+
+def is_subset(samples: Samples) -> bool:
+    """Whether a `Subset` chooses these samples, or some of them."""
+    return any(_indices(samples.source))
 
 
 def _indices(data: object) -> Iterator[bytes]:

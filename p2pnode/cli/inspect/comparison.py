@@ -71,8 +71,7 @@ def joining(worth: JoiningJson, width: int, names: Names | None = None, *, coeff
     if "Brier score" in everyone.get("measures", {}):
         parts.append(Text("The answer rests on the AUC and the Brier score, the mean squared error of the risks."))
     parts += _on_all_rows(everyone, sites, worth["measure"])
-    first = sites[0]["comparison"]
-    parts += _coefficients(first.get("coefficients", ()) if coefficients else (), _UNITS.get(first["measure"]))
+    parts += _coefficients(sites[0]["comparison"].get("coefficients", ()) if coefficients else (), _UNITS.get(measure))
     return Group(*parts, *(Text.assemble(("advice ", "yellow"), line) for line in everyone.get("advice", ())), Text())
 
 

@@ -180,3 +180,23 @@ def test_restarted_script_may_reorder_and_add_rows_but_not_lose_any(init, form):
         start(rows)
     with raises("data.split-changed"):
         start(range(1, 14))
+
+
+def test_restart_is_refused_if_a_subset_of_data_on_demand_has_grown(init):
+    class OnDemand(torch.utils.data.Dataset):
+        def __len__(self):
+            return len(X)
+
+        def __getitem__(self, index):
+            return X[index], Y[index]
+
+    def start(rows):
+        data = LoopData(Subset(OnDemand(), [*rows]))
+        site = data.at_site(home, Genesis.load(home.genesis), NodeConfig.load(home.config), personal=False)
+        keep_split(home, "ab", len(data), site.digest, site.marks(), has_trained=True, is_part=site.is_part)
+
+    home, _ = init()
+    start(range(10))
+    start(reversed(range(10)))
+    with raises("data.split-changed"):
+        start(range(1, 14))

@@ -148,7 +148,8 @@ def prepare_learner(
         if digest := prepared.site.digest:  # Built-in data have none, and never change.
             network, samples = genesis.first_network.hex(), prepared.site.counts.trains_on
             has_trained = bool(genesis.first_step or used_steps.get(genesis.network))
-            keep_split(home, network, samples, digest, prepared.site.marks(), has_trained=has_trained)
+            marks, is_part = prepared.site.marks(), prepared.site.is_part
+            keep_split(home, network, samples, digest, marks, has_trained=has_trained, is_part=is_part)
         prepared.site.begin(log)
     return prepared
 

@@ -70,4 +70,6 @@ def _is_nearly_two_classes(files: Sequence[Values], target: Column) -> bool:
 
 
 def _refusal(cause: str, remedy: str) -> ConfigError:
-    return ConfigError(f"--privacy: the schema would show all members that {cause}", remedy=remedy, code="privacy.schema")
+    return ConfigError(
+        f"--privacy: the schema would show all members that {cause}", remedy=remedy, code="privacy.schema"
+    )

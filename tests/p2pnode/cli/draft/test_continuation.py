@@ -255,6 +255,6 @@ def test_masked_fit_by_newton_goes_on_with_few_other_sites_only_without_masks(
     train(homes := homes_in(tmp_path / "net", "abc"))
     for more in ["--continue"], ["--continue", "--no-newton"], []:
         assert "[masks.same-start]" in rejected("next", "propose", homes[0].path, "--add=d", *more)
-    assert "[masks.same-start]" in rejected("members", "invite", homes[0].path, "d", "--steps=+50")
+    assert "[masks.same-start]" in rejected("members", "invite", homes[0].path, "--site=d", "--steps=+50")
     for more in ["--add=d,e,f"], ["--add=d", "--no-secure-aggregation"], []:
         assert codes(homes[1], propose(homes[0], "--continue", *more)) == ["start.certified"]
