@@ -12,6 +12,7 @@ from p2pnode.config.data_schema import Column, DataSchema, name_key, value_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.tables.reading.values import Values
 from p2pnode.sitedata.tables.schema.listed_columns import whole_names
+from p2pnode.sitedata.tables.schema.sharing import PATIENTS_MIN
 from p2pnode.sitedata.tables.schema.survey import Survey
 from p2pnode.sitedata.wording import listed
 from p2pnode.system.user_text import quoted
@@ -39,8 +40,10 @@ def without_traces(
         cause = f"the rows repeat values of {schema.group!r}"
         raise _refusal(cause, f"add --group {quoted(schema.group)}, or --group none")
     decided = {*ignored, name_key(schema.group or ""), *(name_key(one.name) for one in schema.row_columns)}
-    if dropped := [name for key, name in names.items() if key not in decided]:
-        raise _refusal(f"the rows make {listed(dropped)} useless", f"add to --ignore: {quoted(','.join(dropped))}")
+    useless = [name for key, name in names.items() if key not in decided]
+    useless += [one.name for one in schema.columns if _is_nearly_empty(files, one, schema.group)]
+    if useless:
+        raise _refusal(f"the rows make {listed(useless)} useless", f"add to --ignore: {quoted(','.join(useless))}")
     fixed, quoting = [], []
     for one in schema.row_columns:
         is_feature = one in schema.columns
@@ -60,6 +63,13 @@ def without_traces(
     if schema.loss is None and _is_nearly_two_classes(files, fixed[-1]):
         raise _refusal(f"some rows have other numbers than 0 and 1 in {fixed[-1].name!r}", remedy)
     return schema.model_copy(update={"columns": tuple(fixed[: len(schema.columns)]), "target": fixed[-1]})
+
+
+def _is_nearly_empty(files: Sequence[Values], column: Column, group: str | None) -> bool:
+    """Whether so few persons have a number or a listed category that one of them may have decided between these."""
+    cells = Survey(files, column.name).read(column)
+    persons = np.arange(len(cells)) if group is None else Survey(files, group).units
+    return len(np.unique(persons[cells < (len(column.categories) or np.inf)])) < PATIENTS_MIN
 
 
 def _is_nearly_two_classes(files: Sequence[Values], target: Column) -> bool:

@@ -42,6 +42,6 @@ def test_tables_that_differ_by_one_row_get_the_same_schema_or_a_refusal(tmp_path
 
 def test_owner_names_the_columns_that_are_no_features(tmp_path):
     rows = [(1000 + row // 2, "yes", 20 + row * 7 % 50, row // 2 % 2) for row in range(60)]
-    options = {}, {"group": "patient"}, {"ignore": ["consent"]}, {"group": "patient", "ignore": ["consent"]}
+    options = {}, {"group": "patient"}, {"ignore": "consent"}, {"group": "patient", "ignore": "consent"}
     found = [published(tmp_path / "a.csv", ["patient", "consent"], rows, **one) for one in options]
     assert [one is not None for one in found] == [False, False, False, True]
