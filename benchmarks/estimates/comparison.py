@@ -109,12 +109,12 @@ class Comparison:
 
 
 def sent_rows(table: Table, least: int, trains: Mask | None = None) -> Mask:
-    """Returns two marks for each row: whether its site has it in the study, and whether in the model."""
-    kept = np.zeros((2, len(table.rows)), bool)
+    """Returns three marks for each row: whether it is in the study, in the model, and there with a hidden outcome."""
+    kept = np.zeros((3, len(table.rows)), bool)
     for member, site in enumerate(table.of_sites()):
         own = table.sites == member
         found = sendable_rows(table.schema, site.rows, site.patients, least, None if trains is None else trains[own])
-        kept[:, own] = found.study, found.model
+        kept[:, own] = found.study, found.model, found.hidden
     return kept
 
 

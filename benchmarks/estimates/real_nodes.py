@@ -101,7 +101,10 @@ def run(network: Network, folder: Path) -> tuple[Comparison, Results, SummaryJso
         estimates = read_estimates(Home(home))
         results = replace(results, terms=estimates["terms"], fits=estimates["fits"])
         comparison.of_estimates(table, results, CELL_PATIENTS_MIN, is_trained)
-        is_trained = sent_rows(table, CELL_PATIENTS_MIN, is_trained)[1]
+        _, is_trained, hidden = sent_rows(table, CELL_PATIENTS_MIN, is_trained)
+        if hidden.any():
+            comparison.unchecked.append("model: a site's rare outcome counts by its total, which no library can fit")
+            return comparison, results, summary
     if _ROBUST not in options:
         comparison.of_model(table.only(is_trained), results)
     if _SET in options:
