@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from p2pnode.cli.draft.data_options import Data, _without_traces, inferred_schema
 from p2pnode.errors import ConfigError
 
@@ -26,6 +28,7 @@ def published(file, names, rows, **options):
         return None
 
 
+@pytest.mark.long
 def test_tables_that_differ_by_one_row_get_the_same_schema_or_a_refusal(tmp_path):
     same = 0
     for name, cell in COLUMNS.items():
