@@ -8,12 +8,15 @@ from pathlib import Path
 from benchmarks.app import tracked
 from benchmarks.headline.byzfl_grid import BYZFL, SCREENING, ByzflGrid, tuned
 from benchmarks.headline.real_nodes import on_real_nodes
-from benchmarks.headline.table import CONSENSUS, OURS, SEEDS, SERVER, TRIMMED, UNDEFENDED, Network, searched_server
+from benchmarks.headline.table import CONSENSUS, OURS, SEEDS, SERVER, TRIMMED, UNDEFENDED, Network, searched_servers
 from benchmarks.quality.attacked import CALM, Grid, SeedRuns, SeedSearch
 from benchmarks.quality.results import Results
 from p2pnode.cli.options import names
 from p2pnode.testbed.attacks.aiming.worst import BUDGET, FAR, SEARCH_SEED
 from p2pnode.testbed.attacks.registry import SCOPES, WITHHOLD, parse
+
+SEARCHED_SERVERS = 2
+"""At most so many networks of ByzFL get a search."""
 
 _SERVERS_PREVIEW = 10
 """A search ranks its attacks on ByzFL in runs that are so many times shorter. These still have twice our exchanges."""
@@ -34,11 +37,10 @@ class Measurement:
         """Returns the worst attacks that the searches have found."""
         searches = [search for network in OURS for search in self._searches(network)]
         found = [attack for search in tracked(searches) for attack in search.finds()]
-        rule = searched_server(self.known) or tuned(SERVER, [*SCREENING, *_fitting(found, SERVER)], self._practice)
-        server = Network(BYZFL, rule)
-        found += self._searches(server)[0].finds()  # Its runs take far longer, so one search serves all seeds.
+        servers = self.search_byzfl(found)
+        found += [attack for server in servers for attack in self._searches(server)[0].finds()]
         # A search is partly luck, so each network and each seed also meets the worst attacks of the others.
-        for network in tracked([*OURS, server]):
+        for network in tracked([*OURS, *servers]):
             for search in self._searches(network):
                 list(search.rows(_fitting(found, network.grid), keeps_worst=True))
         for seed in SEEDS:
@@ -57,6 +59,20 @@ class Measurement:
                 possible = [one for one in _fitting(found, network.grid) if can_run(names(one)[0])]
                 attack = max(possible or [FAR], key=partial(runs.harm, network.column))
                 self.known.add(run, on_real_nodes(network.grid, network.column, attack, self.data, seed))
+
+    def search_byzfl(self, ours: Sequence[str]) -> list[Network]:
+        """Returns the networks that had a search. Each was the most robust one under all attacks found until then.
+
+        Their runs take far longer than ours, so one search serves all seeds.
+        """
+        attacks, searched, stored = [*SCREENING, *_fitting(ours, SERVER)], list[Network](), searched_servers(self.known)
+        while len(searched) < SEARCHED_SERVERS:
+            grid = stored.pop(0) if stored else tuned(SERVER, attacks, self._practice)
+            if (leader := Network(BYZFL, grid)) in searched:
+                break
+            searched.append(leader)
+            attacks += self._searches(leader)[0].finds()
+        return searched
 
     def _practice(self, grid: ByzflGrid, attack: str) -> float:
         return -SeedRuns(grid, self.data, SEARCH_SEED, self.previews).harm("default", attack)

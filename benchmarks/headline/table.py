@@ -9,7 +9,6 @@ from benchmarks.headline.byzfl_grid import BYZFL, ByzflGrid
 from benchmarks.quality.attacked import BALANCED, CALM, REAL, Grid, SeedRuns
 from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.results import MEASURED, Result, Results, incomplete
-from p2pnode.testbed.attacks.aiming.worst import FAR
 from p2pnode.testbed.attacks.registry import WORST
 
 STORED = MEASURED / "ordinary-sites.jsonl"
@@ -17,14 +16,16 @@ STORED = MEASURED / "ordinary-sites.jsonl"
 WORKLOAD, ROUNDS = "long_ordinary", 300
 
 SEEDS = 21, 22, 23
-"""These seeds have chosen none of our settings, nor those of ByzFL."""
+"""These seeds have chosen none of our settings. They do choose among the searched networks of ByzFL."""
 
 CONSENSUS, TRIMMED = (Grid(WORKLOAD, recipe, 1, ROUNDS) for recipe in ("consensus", "trimmed"))
 
 SERVER = ByzflGrid(WORKLOAD, rounds=ROUNDS * LOCAL_STEPS)
 
-UNDEFENDED = f"undefended {FAR}"
+UNDEFENDED = "undefended huge"
 """Plain averaging needs no search."""
+
+_WORST = f"default {WORST}"
 
 PLAIN, MARK, ALONE = "plain averaging", "two-site mark", "one site alone"
 
@@ -81,8 +82,9 @@ def rows(known: Results) -> Iterator[Row]:
         simulated = [known.require(run) for run in map(network.grid.run, names, SEEDS)]
         row, reached = _row(known, network), 100 * min(one.reached or 0.0 for one in real)
         yield replace(row, on_real_nodes=_percent(real), in_one_process=_percent(simulated), reached=reached)
-    if (best := searched_server(known)) is None:
+    if not (servers := searched_servers(known)):
         raise incomplete("ByzFL under its worst attack")
+    best = max(servers, key=lambda grid: sum(one.score for one in _results(known, grid, _WORST) if one.score > 0))
     yield _row(known, Network(f"{BYZFL}: {best.name}", best))
     yield _row(known, Network(PLAIN, CONSENSUS, "undefended"), UNDEFENDED)
     marks = [100 * SeedRuns(CONSENSUS, None, seed, known).mark() for seed in SEEDS]
@@ -91,12 +93,10 @@ def rows(known: Results) -> Iterator[Row]:
     yield Row(ALONE, _percent(alone), _percent(alone), _loss(alone), [100 * one.score for one in alone])
 
 
-def searched_server(known: Results) -> ByzflGrid | None:
-    """Returns the network of ByzFL whose search is stored, if there is one."""
-    for run in known:
-        if run.rule and run.column == SERVER.run(f"default {WORST}", run.seed).column:
-            return SERVER.named(run.rule)
-    return None
+def searched_servers(known: Results) -> list[ByzflGrid]:
+    """Returns the networks of ByzFL whose searches are stored."""
+    first = SERVER.run(_WORST, SEEDS[0])
+    return [SERVER.named(run.rule) for run in known if run.rule and run == first._replace(rule=run.rule)]
 
 
 def _row(known: Results, network: Network, run: str | None = None) -> Row:

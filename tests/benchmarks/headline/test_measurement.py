@@ -36,7 +36,7 @@ WEAKNESSES = {
     ("consensus", "real ipm=4"): 0.65,
     ("trimmed", "default rotated=alie"): 0.5,
     ("trimmed", "default ipm=4"): 0.4,
-    ("Krum", "default drift"): 0.1,
+    ("Krum", "default ipm=4"): 0.1,
     ("Median", "default ipm=4"): 0.72,
 }
 
@@ -86,7 +86,7 @@ def test_real_nodes_repeat_the_worst_attack_that_they_can_run(measure):
     assert (row.attacked, row.in_one_process, row.on_real_nodes) == pytest.approx((50, 60, 65))
 
 
-def test_byzfl_runs_with_its_most_robust_rule_at_its_best_rate(measure):
+def test_rule_of_byzfl_that_its_search_breaks_gives_way_to_the_next_at_its_best_rate(measure):
     assert measure()[0]["ByzFL: Median at 0.003"].attacked == pytest.approx(72)
 
 
