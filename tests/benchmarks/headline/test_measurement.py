@@ -11,8 +11,7 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
-from benchmarks.app import app
-from benchmarks.headline import measurement
+from benchmarks.headline import command, measurement
 from benchmarks.headline.byzfl_grid import RATES, RULES, ByzflGrid, most_robust, tuned
 from benchmarks.headline.measurement import Measurement
 from benchmarks.headline.table import ALONE, MARK, OURS, SERVER, STORED, rows
@@ -101,7 +100,7 @@ def test_interrupted_measurement_is_refused_and_goes_on(measure, tmp_path):
 
 def test_command_without_data_prints_and_draws_the_figures_of_the_readme(tmp_path):
     modified = STORED.stat().st_mtime_ns
-    done = CliRunner().invoke(app, f"headline --json --out {tmp_path}", catch_exceptions=False)
+    done = CliRunner().invoke(command.app, f"headline --json --out {tmp_path}", catch_exceptions=False)
     assert STORED.stat().st_mtime_ns == modified, "a clone may be read-only"
     assert (tmp_path / "stored.png").read_bytes().startswith(b"\x89PNG")
     table = (ROOT / "README.md").read_text().split("<!-- measured: headline -->")[1].split("\n\n")[1]
