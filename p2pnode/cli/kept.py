@@ -58,10 +58,11 @@ def model_for_export(files: Home, *, has_code: bool) -> Home:
     if (step := ended_with(files)) is not None:
         warn_of_verdicts(files)
         return with_kept_model(files, step)
-    if AGAINST_DIVERGENCE not in (failure_of(files) or ""):
+    if AGAINST_DIVERGENCE not in (failure := failure_of(files) or ""):
         return kept_or_own(files, _kept_of_unfinished(files, has_code=has_code))
     index, sound = _readable(files), step_of(files.sound_model)
-    if index.best is not None and (sound is None or index.best <= sound):
+    # The node names its best model in the failure only if that beats both the initial and the last one.
+    if index.best is not None and f"--kept {BEST}" in failure:
         print_status("[yellow]warning[/]", f"this is the best kept model, of step {index.described(index.best)}")
         return with_kept_model(files, index.best)
     if sound is not None:

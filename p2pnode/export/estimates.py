@@ -57,7 +57,8 @@ def _why_none(genesis: Genesis) -> tuple[str, str]:
     if schema is None or not is_linear_table(schema):
         return "because only the linear model of a table has any", "train with --table and --model linear"
     if training.privacy is not None:
-        return "because the noise of --privacy does not cover their sums", "train without --privacy"
+        remedy = "train without --privacy, if the members may learn exact sums of your rows"
+        return "because the noise of --privacy does not cover their sums", remedy
     if genesis.recipe.secure_aggregation:
         cause = (
             "because of its masks. The fits without one site would reveal that site's sums. Masked sums are also "

@@ -159,13 +159,14 @@ def require_same_sum(home: Home, earlier: Genesis, step: int, genesis: Genesis) 
 
 def _refusal(earlier: Iterable[Sums], genesis: Genesis) -> Iterator[Finding]:
     if cause := next(filter(None, (_objection(one, genesis) for one in earlier)), None):
+        go_on = "add --continue, to begin with the model of that run's last round; or " * (not genesis.training.newton)
         yield Finding(
             "masks.same-start",
             "bad",
             f"an earlier run may have had sums that are comparable with this one's, and {cause}. Their "
             "difference would reveal updates in spite of the masks",
-            f"keep the sites and the f of that run; or add or remove at least {_enough(genesis)} sites at once, which "
-            "hide each other; or add --no-secure-aggregation, if all members may read each site's updates",
+            f"{go_on}keep the sites and the f of that run; or add or remove at least {_enough(genesis)} sites at once, "
+            "which hide each other; or add --no-secure-aggregation, if all members may read each site's updates",
         )
 
 

@@ -247,8 +247,9 @@ def _described(chosen: Choices, near: Path | None) -> TaskSpec:
     from p2pnode.node.runtime.task_setup import describe_task
 
     near = near and near.absolute()  # The task's code may change the directory.
+    public, private = chosen.public_weights, chosen.privacy is not None
     return describe_task(
-        chosen.task, chosen.data_dir, chosen.seed, chosen.start, public=chosen.public_weights, near=near
+        chosen.task, chosen.data_dir, chosen.seed, chosen.start, public=public, private=private, near=near
     )
 
 

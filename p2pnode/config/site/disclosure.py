@@ -241,8 +241,9 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
             "start",
             "From the site that made the genesis: its model's initial weights and buffers, without noise. They may "
             "reveal data on which they were trained. With `--public-weights`, pretrained weights give way to their "
-            "names, their digest, and the name of the repository or folder that they came from. Of any other tensor "
-            "that the model reads, its name, its shape and a mark of four bytes are sent.",
+            "names, their digest, and the name of the repository or folder that they came from."
+            + " Of any other tensor that the model reads, its name, its shape and a mark of four bytes are sent."
+            * (training.privacy is None),
         )
     if training.opens:
         text = "Once, the mean and standard deviation of each column of numbers, and which ones are nearly empty here."

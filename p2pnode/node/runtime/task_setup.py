@@ -99,7 +99,14 @@ class TaskSpec:
 
 @user_code_errors()
 def describe_task(
-    text: str, data_dir: Path | None, seed: int, start: Path | None, *, public: bool = False, near: Path | None = None
+    text: str,
+    data_dir: Path | None,
+    seed: int,
+    start: Path | None,
+    *,
+    public: bool = False,
+    private: bool = False,
+    near: Path | None = None,
 ) -> TaskSpec:
     """Describe a task for a new network, with given initial weights or those drawn from the seed.
 
@@ -109,6 +116,7 @@ def describe_task(
         seed: of the genesis.
         start: a safetensors file of weights.
         public: as in `start_parts`.
+        private: whether the run has privacy. It then states no `marks`, since these may depend on the rows.
         near: where the initial weights will go.
 
     Raises:
@@ -134,7 +142,7 @@ def describe_task(
             require_no_records(weights.untied(module), records, base.names)
     defaults = defaults_of(text)
     data = None if own_task is None else own_task.train
-    about = {"task": defaults.name, **base.metadata, **marks(module, chosen.personal)}
+    about = {"task": defaults.name, **base.metadata, **({} if private else marks(module, chosen.personal))}
     if own_task is None and start is None:
         about[weights.DRAWN] = str(seed)
     parts, public_bytes = start_parts(module, about, base.names, public=public)

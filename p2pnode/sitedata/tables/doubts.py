@@ -24,7 +24,7 @@ def unanswered(notes: Iterable[str], confirmed: Iterable[str]) -> list[str]:
 def request(columns: list[str]) -> str:
     """Returns the note that asks the owner for an answer."""
     return (
-        f"no row of a table counts in the estimates until its owner answers the notes on {listed(columns)}. Remedy: "
+        f"the estimates omit this table until its owner answers the notes on {listed(columns)}. Remedy: "
         f"follow these notes. If the values are right as they are, found or join the network with {_options(columns)}, "
         f"or write confirm = {json.dumps(columns, ensure_ascii=False)} in node.toml"
     )

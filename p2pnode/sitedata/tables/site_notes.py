@@ -141,8 +141,10 @@ def _repeats(values: Values, target: str, rows: Numbers) -> Iterator[Doubt]:
             )
             return
     sample = np.nan_to_num(rows[:_SAMPLE_MAX, :100], nan=2e38)
-    different = np.unique(sample, axis=0)
-    if (copies := len(sample) - len(different)) >= max(_ROWS_MIN, len(sample) / 10):
+    different, times = np.unique(sample, axis=0, return_counts=True)
+    # A few rows may be common by nature, as those of the patients without any exposure.
+    is_widespread = (times > 1).sum() >= max(_ROWS_MIN, len(different) / 10)
+    if is_widespread and (copies := len(sample) - len(different)) >= len(sample) / 10:
         counts = (np.unique(cells, return_counts=True)[1] for cells in different.T)
         alike = np.prod([((count * (count - 1)).sum() + 1) / len(different) ** 2 for count in counts])
         if len(different) > _ROWS_MIN and alike * len(sample) ** 2 < copies / 50:  # chance explains few of them

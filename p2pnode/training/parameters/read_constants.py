@@ -59,9 +59,8 @@ def require_same_constants(module: nn.Module, metadata: Mapping[str, str]) -> No
             raise ConfigError(
                 f"model: {name} is not in the state_dict, and had other values where the network was created, so the "
                 "sites would train different models",
-                remedy="build it from the same numbers at all sites. Or make it a persistent buffer by "
-                "register_buffer, and create the network anew: the founder's values are then sent to all members, "
-                "unless personal= names it",
+                remedy="build it from the same numbers at all sites. To let each site keep its own, register it with "
+                "persistent=False, name it in personal=, and create the network anew",
                 code="model.other-outside-state",
             )
 

@@ -318,7 +318,7 @@ def in_form_of(
             remedy="restore this file from a backup or a peer",
             code="weights.incomplete-file",
         )
-    form = {name: metadata[name] for name in (COMPACT, BASE, PRESUMED, MARKS) if name in metadata}
+    form = {name: metadata[name] for name in (COMPACT, BASE, PRESUMED) if name in metadata}
     tensors = {name: trained[name] if name in trained else start[name] for name in names}
     return serialized(tensors, {"format": "pt", **about, **form})
 

@@ -73,8 +73,8 @@ def notes_on_model(schema: DataSchema, scaler: Scaler, outcome: ModelOutcome) ->
         notes.append(
             f"the data cannot tell the effect of {terms_in_words(named)}, so the model's coefficients for them are no "
             "estimates. Such a term follows from other columns, is compared within no site, or separates the outcomes. "
-            "While a site's table is in doubt, no term has an estimate. Remedy: none for predictions; else ignore a "
-            "column, merge categories, or answer the doubt"
+            "That holds for all of them while the model trains on a table that is in doubt, which `p2pnode estimates` "
+            "omits. Remedy: none for predictions; else ignore a column, merge categories, or answer the doubt"
         )
     if named := [terms[index % len(terms)] for index in outcome.held]:
         notes.append(

@@ -38,6 +38,16 @@ def test_only_common_constants_that_a_pass_reads_are_stated():
     assert list(json.loads(marks(site(0), "inner")[weights.MARKS])) == ["table"]
 
 
+@pytest.mark.parametrize("private", [False, True])
+def test_private_run_states_no_mark(tmp_path, private):
+    (tmp_path / "centred.py").write_text(
+        f"import torch, p2pnode\nfrom {__name__} import Centred\nx = torch.arange(200.0).view(50, 4)\n"
+        "task = p2pnode.task(lambda: Centred(x / 7), (x, x[:, :1]), torch.nn.functional.mse_loss)"
+    )
+    spec = describe_task(f"{tmp_path}/centred.py:task", None, 0, None, private=private)
+    assert (weights.MARKS.encode() in bytes(spec.start)) != private
+
+
 @pytest.mark.parametrize("size", [1, 4, 1000])
 def test_rounding_passes_and_other_values_do_not(size):
     model, generator = site(0), torch.Generator().manual_seed(size)

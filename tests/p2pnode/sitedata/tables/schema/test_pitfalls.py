@@ -374,3 +374,10 @@ def test_true_differs_from_empty(tables):
     schema = tables.schema.model_copy(update={"columns": (tables.columns["x"],)})
     inputs = features(tables.read("x")[:3, None], schema, Scaler(centre=(), scale=()))
     assert inputs.tolist() == [[1], [0], [0]]
+
+
+def test_patients_without_any_exposure_are_no_copies(tables):
+    random = np.random.default_rng(1)
+    is_exposed = random.random(600) < 0.6
+    columns = {name: random.gamma(2, 10, 600).round(1) * is_exposed for name in ("packs", "years", "daily")}
+    assert "repeat other rows" not in tables.infer(columns | {"ill": random.integers(0, 2, 600)}).notes
