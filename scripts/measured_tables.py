@@ -108,7 +108,7 @@ def _headline() -> str:
 
     def cells(row: headline.Row) -> list[str]:
         name = re.sub(r"^(consensus|trimmed)", r"`\1`", row.network)
-        name = "ByzFL's most robust rule, with a trusted server" if name.startswith(BYZFL) else name
+        name = "ByzFL, with a trusted server" if name.startswith(BYZFL) else name
         attacked = percent(row.attacked) if row.attacked_loss is None else _with_loss(row.attacked, row.attacked_loss)
         return [name, percent(row.all_honest), attacked, percent(row.on_real_nodes)]
 

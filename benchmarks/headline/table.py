@@ -44,8 +44,8 @@ class Network(NamedTuple):
 
 
 OURS = (
-    Network("consensus, for a task", CONSENSUS, BALANCED),
-    Network("consensus, for a script", CONSENSUS),
+    Network("consensus, balanced", CONSENSUS, BALANCED),
+    Network("consensus, unbalanced", CONSENSUS),
     Network("trimmed", TRIMMED),
 )
 

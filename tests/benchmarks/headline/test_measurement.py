@@ -81,7 +81,7 @@ def test_network_meets_the_worst_attack_on_another_if_it_can(measure):
 
 
 def test_real_nodes_repeat_the_worst_attack_that_they_can_run(measure):
-    row = measure()[0]["consensus, for a script"]
+    row = measure()[0]["consensus, unbalanced"]
     assert (row.attacked, row.in_one_process, row.on_real_nodes) == pytest.approx((50, 60, 65))
 
 
