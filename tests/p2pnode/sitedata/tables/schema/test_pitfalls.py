@@ -378,6 +378,6 @@ def test_true_differs_from_empty(tables):
 
 def test_patients_without_any_exposure_are_no_copies(tables):
     random = np.random.default_rng(1)
-    is_exposed = random.random(600) < 0.6
-    columns = {name: random.gamma(2, 10, 600).round(1) * is_exposed for name in ("packs", "years", "daily")}
-    assert "repeat other rows" not in tables.infer(columns | {"ill": random.integers(0, 2, 600)}).notes
+    is_exposed = random.random(len(ILL)) < 0.6
+    columns = {name: random.gamma(2, 10, len(ILL)).round(1) * is_exposed for name in ("packs", "years", "daily")}
+    assert "repeat other rows" not in tables.infer(columns | {"ill": ILL}).notes
