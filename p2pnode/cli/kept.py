@@ -10,6 +10,7 @@ from p2pnode.cli.failures import failure_of, warn_of_verdicts
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
 from p2pnode.node.task_code import needs_code
 from p2pnode.storage.homes.kept_models import BEST, KeptModels, KeptScore, ended_with, with_kept_model, with_model
 from p2pnode.storage.homes.run_files import genesis_in, network_of, step_of
@@ -69,8 +70,8 @@ def model_for_export(files: Home, *, has_code: bool) -> Home:
         print_status("[yellow]warning[/]", "this is the model from before the weights began to grow")
         return with_model(files, files.sound_model)
     raise ConfigError(
-        f"{files.path}: this run has failed with a ruined model, and has kept no earlier one",
-        remedy=f"train again. To get that model all the same, add --kept {_last_step(files)}",
+        f"this run has failed, and has kept no earlier model: {Finding.of('run.failed', 'bad', failure).text}",
+        remedy=f"train again. To get its ruined model all the same, add --kept {_last_step(files)}",
         code="export.ruined",
     )
 
