@@ -37,7 +37,8 @@ def silent_commands(call, home, cause):
     commands = [["status"], ["top", "--once", "--every", 0.1], ["runs"], ["doctor", "--patience", 0.1], ["report"]]
     commands = [[name, home.path, *more] for name, *more in (*commands, ["export", out], ["evaluate"], ["estimates"])]
     if home.model_certificate.exists():
-        commands += [["verify-model", out, "--genesis", home.genesis], ["evaluate", home.model]]
+        signed = "--genesis", home.genesis, "--certificate", home.model_certificate
+        commands += [["verify-model", home.model, *signed], ["evaluate", home.model]]
     silent = []
     for words in commands:
         for option in ([], ["--json"]):
