@@ -89,7 +89,7 @@ def _start(workers: int) -> Any:  # noqa: ANN401  an optional library
     return ray
 
 
-def _perform(index: int, trial: Trial, perform: Perform, reports: Queue) -> TrialFinished:
+def _perform(index: int, trial: Trial, perform: Perform, reports: "Queue") -> TrialFinished:  # noqa: UP037  Ray reads it
     reports.put(TrialStarted(index))
     return attempt(index, trial, perform, reports.put)
 
