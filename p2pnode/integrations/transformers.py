@@ -4,7 +4,6 @@ import copy
 import inspect
 import statistics
 from collections.abc import Mapping, Sized
-from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,15 +19,13 @@ from transformers import (
 )
 
 import p2pnode
-from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.errors import ConfigError
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import BestModelOption, Run
-from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import TRANSFORMERS
 from p2pnode.loop.weights.live_model import OTHER_SHARDS
 from p2pnode.system.start_directory import located
 from p2pnode.training.parameters.methods import set_mode
-from p2pnode.training.parameters.normalisation import norm_layers, set_modes
 from p2pnode.training.parameters.sharded import is_gathering
 
 _NO_FSDP2 = ConfigError(
@@ -37,8 +34,6 @@ _NO_FSDP2 = ConfigError(
     code="trainer.no-fsdp2",
 )
 
-_OTHER_MODEL = ("model.other-layout", "model.other-dtype")
-"""These are the codes of the errors with which a node refuses a model whose weights do not match the genesis."""
 
 _training: dict[Path | None, P2PNodeCallback] = {}
 """The attached callback of each home."""
@@ -150,27 +145,11 @@ class P2PNodeCallback(TrainerCallback):
         self._leave(InterruptedError)
 
     def _enter(self, model: torch.nn.Module, optimizer: object, options: Mapping[str, Any]) -> p2pnode.Network:
-        """The trainer calls `train()` before each step, so all BatchNorm layers train and the members pool them.
-
-        The networks of earlier releases know the layers as the script left them.
-        """
-        modes, pooled = {layer: layer.training for layer in torch.nn.Module.modules(model)}, norm_layers(model)
-        if norm_layers(set_mode(model, training=True)) != pooled:
-            # It may fail at one rank alone, which must not wait for the others.
-            network = self._attach(model, optimizer, options)
-            with closing(Ranks(TRANSFORMERS)) as ranks:
-                try:
-                    return network.__enter__()
-                except P2PNodeError as error:  # only rank 0 knows the cause, and all must try again or none
-                    if not ranks.numbers(error.code in _OTHER_MODEL)[0]:
-                        raise
-            set_modes(modes)
-        return self._attach(model, optimizer, options).__enter__()
-
-    def _attach(self, model: torch.nn.Module, optimizer: object, options: Mapping[str, Any]) -> p2pnode.Network:
+        """The trainer calls `train()` before each step, so all BatchNorm layers train and the members pool them."""
+        set_mode(model, training=True)
         optimizers = [] if optimizer is None else [optimizer]
         self.network = self._run.attach(TRANSFORMERS, model, optimizers, {"home": self._home, **options})
-        return self.network
+        return self.network.__enter__()
 
     def _leave(self, error: type[BaseException] | None) -> None:
         if _training.get(self._home) is self and self.network is not None:

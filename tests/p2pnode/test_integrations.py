@@ -103,13 +103,6 @@ def test_weights_that_mixed_precision_has_cast_are_named_and_no_rank_waits(tmp_p
         assert "see the error of rank 0" in site.outcome(1)[1]
 
 
-def test_all_ranks_join_a_network_that_does_not_pool_batchnorm(tmp_path):
-    pytest.importorskip("transformers", minversion="5")  # which the release of such networks required
-    [home] = homes_for(batchnorm_in_evaluation_mode(), tmp_path, rounds=1)
-    with two_ranks(tmp_path, train_batchnorm, home) as site:
-        assert site.results() == [True, True]
-
-
 def test_rank_that_alone_cannot_attach_such_a_model_says_so(tmp_path):
     [home] = homes_for(batchnorm_in_evaluation_mode(), tmp_path, rounds=1)
     with two_ranks(tmp_path, train_batchnorm, home, 1) as site:

@@ -2,7 +2,6 @@
 
 import copy
 import math
-from contextlib import closing, nullcontext
 
 import pytest
 import torch
@@ -124,9 +123,7 @@ def test_best_model_and_resumed_training_are_the_networks(tmp_path):
     assert trainer.state.best_model_checkpoint == best
 
 
-@pytest.mark.parametrize("pooled", [True, False], ids=["new network", "earlier release"])
-def test_batchnorm_that_only_the_trainer_sets_to_training_is_pooled(tmp_path, pooled):
-    pytest.importorskip("transformers", minversion=None if pooled else "5")  # which that release required
+def test_batchnorm_that_only_the_trainer_sets_to_training_is_pooled(tmp_path):
     from transformers import Trainer, TrainingArguments
 
     from p2pnode.integrations.transformers import P2PNodeCallback
@@ -136,12 +133,11 @@ def test_batchnorm_that_only_the_trainer_sets_to_training_is_pooled(tmp_path, po
             return {"loss": super().forward(x).square().mean()}
 
     model = Wrapper(a_model().insert(1, torch.nn.BatchNorm1d(8)).eval())
-    [home] = homes_for(copy.deepcopy(model).train() if pooled else model, tmp_path, rounds=1)
+    [home] = homes_for(copy.deepcopy(model).train(), tmp_path, rounds=1)
     arguments = TrainingArguments(tmp_path / "out", max_steps=4, use_cpu=True, save_strategy="no")
     rows = [{"x": x} for x in torch.randn(8, 4)]
-    with closing(P2PNodeCallback(home.path)) as callback, nullcontext() if pooled else raises("model.hidden-state"):
-        Trainer(model, arguments, None, rows, callbacks=[callback]).train()
-    assert not pooled or warnings_of(home) == []
+    Trainer(model, arguments, None, rows, callbacks=[P2PNodeCallback(home.path)]).train()
+    assert warnings_of(home) == []
 
 
 def test_evaluation_that_the_script_never_runs_cannot_end_its_training(tmp_path):
