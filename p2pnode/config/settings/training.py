@@ -424,7 +424,7 @@ class TrainingFields(GenesisTable):
                 Need(
                     "balance",
                     lambda c: c.balance or (c.facts.source == "script" and c.facts.balanced is not False),
-                    "only a run with --balance takes them",
+                    "there is no --balance, so the run would not use them",
                     ("add --balance",),
                 ),
                 Need(

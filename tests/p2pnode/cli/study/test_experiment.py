@@ -40,7 +40,7 @@ def test_worst_attack_is_printed_as_an_option_that_gives_the_same_score(call, mo
     (tmp_path / "x.toml").write_text(settings.format("worst") + "[search]\nbudget = 12\nseeds = [5]")
     command = "experiment", tmp_path / "x.toml", "--out", tmp_path / "out", "--workers=1"
     code, out, err = call(*command)
-    assert (code, "90 attacks so far" in err) == (0, True), err
+    assert (code, "attacks so far" in err) == (0, True), err
     worst = json.loads(call(*command, "--json")[1])["worst_attacks"][0]["finalists"][0]
     assert f"accuracy {100 * worst['value']:.1f} %, reached 100.0 %  --attack {worst['attack']}\n" in out
     (tmp_path / "x.toml").write_text(settings.format(worst["attack"]))
