@@ -15,7 +15,7 @@ from p2pnode.cli.options import names
 from p2pnode.testbed.attacks.aiming.worst import BUDGET, FAR, SEARCH_SEED
 from p2pnode.testbed.attacks.registry import SCOPES, WITHHOLD, parse
 
-SEARCHED_SERVERS = 2
+SEARCHED_SERVERS = 3
 """At most so many networks of ByzFL get a search."""
 
 _SERVERS_PREVIEW = 10

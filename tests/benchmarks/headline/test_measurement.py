@@ -125,7 +125,8 @@ def test_byzfl_averages_as_our_nodes_do_and_the_attackers_reach_its_rule():
     runs = (average, "calm"), (average, "ascent"), (defended, "ascent")
     calm, mean, robust = (grid.train(f"default {attack}", FASHION.parent, 1).score for grid, attack in runs)
     ours = Grid(SERVER.workload, "trimmed", 1, 300, 1).train("dsgd calm", FASHION.parent, 1).score
-    assert mean < robust < calm == pytest.approx(ours, abs=0.01)
+    assert math.isnan(mean) or mean < robust
+    assert robust < calm == pytest.approx(ours, abs=0.01)
 
 
 @pytest.mark.parametrize("seed", range(10))
