@@ -17,10 +17,10 @@ from p2pnode.updates import kernels
 from p2pnode.updates.payload import Reader
 
 ROUNDS_MIN = 10
-"""A shorter run has no such limit. Each of its rounds is a large part of the training."""
+"""At most one of so many rounds has the limit, so a shorter run has none. The last round comes first."""
 
 FIRST_ROUNDS = 3
-"""So many rounds at the start have the limit."""
+"""At most so many rounds at the start have the limit."""
 
 SUPPORT_ROOM = 2
 """A weight may move so many times as far as f+1 members move it. So the mean of sites that agree stays as it is."""
@@ -29,7 +29,8 @@ SUPPORT_ROOM = 2
 def limited_at_the_ends(mean: Aggregate) -> Aggregate:
     """Returns the `SupportedMoves` of the mean in the first rounds and the last round of a run, and else the mean."""
     updates = mean.updates
-    is_limited = updates.f > 0 and updates.steps >= ROUNDS_MIN and not FIRST_ROUNDS <= updates.step < updates.steps - 1
+    first = min(FIRST_ROUNDS, updates.steps // ROUNDS_MIN - 1)
+    is_limited = updates.f > 0 and first >= 0 and not first <= updates.step < updates.steps - 1
     return SupportedMoves(updates, mean.weights) if is_limited else mean
 
 

@@ -345,7 +345,9 @@ class Network:
             x = self.growth.capped(sent, self.model, self.f, t + 1 == self.rounds)
             self.shortened = {i for i, changed in zip(members, (x != sent).any(axis=1), strict=True) if changed}
             g = self.aggregate(members, x, p, stated, opinions)
-            if self.rounds >= K.ROUNDS_MIN and (t < K.FIRST_ROUNDS or t + 1 == self.rounds):
+            if self.rounds >= K.ROUNDS_MIN and (
+                t < min(K.FIRST_ROUNDS, self.rounds // K.ROUNDS_MIN - 1) or t + 1 == self.rounds
+            ):
                 low, high = np.minimum(0, lo(self.f + 1, sent)), np.maximum(0, hi(self.f + 1, sent))
                 g = np.clip(g, K.SUPPORT_ROOM * low, K.SUPPORT_ROOM * high)
         else:

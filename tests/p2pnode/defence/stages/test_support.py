@@ -10,7 +10,7 @@ from tests.p2pnode.defence.test_common_model import common
 LENGTH = CHUNK + 77
 
 
-def moved(rows, step=19, steps=20, codec="float32", start=0, **options):
+def moved(rows, step=39, steps=40, codec="float32", start=0, **options):
     model = common(rows.shape[1], steps=steps, codec=codec, **options)
     model.vector += start
     updates = {member: model.format.encode(row.astype(np.float32), Claim()) for member, row in enumerate(rows)}
@@ -19,7 +19,7 @@ def moved(rows, step=19, steps=20, codec="float32", start=0, **options):
 
 
 @pytest.mark.parametrize(("codec", "length"), [*((codec, LENGTH) for codec in CODECS), ("float32", SPAN + 9)])
-@pytest.mark.parametrize("step", [0, 19])
+@pytest.mark.parametrize("step", [0, 39])
 def test_no_weight_moves_beyond_the_room_of_the_honest_moves(codec, length, step):
     rows = np.random.default_rng(0).normal(size=(5, length))
     rows[:4, -1000:], rows[:2, -500:], rows[4, -1000:] = 0, -0.1, 2
@@ -32,7 +32,9 @@ def test_no_weight_moves_beyond_the_room_of_the_honest_moves(codec, length, step
     "other",
     [
         {"step": FIRST_ROUNDS},
-        {"step": 18},
+        {"step": 38},
+        {"step": 0, "steps": 2 * ROUNDS_MIN - 1},
+        {"step": 2, "steps": 39},
         {"step": 0, "steps": ROUNDS_MIN - 1},
         {"step": ROUNDS_MIN - 2, "steps": ROUNDS_MIN - 1},
         {"rule": "huber-mean"},
@@ -42,7 +44,7 @@ def test_rows_of_one_site_learn_between_the_ends_in_short_runs_and_under_another
     rows = np.random.default_rng(0).normal(size=(5, LENGTH))
     rows[1:, :100] = 0
     assert moved(rows, **other)[0][:100].all()
-    assert not any(moved(rows, step)[0][:100].any() for step in (0, FIRST_ROUNDS - 1, 19))
+    assert not any(moved(rows, step)[0][:100].any() for step in (0, FIRST_ROUNDS - 1, 39))
 
 
 def test_sites_that_agree_keep_their_mean():
