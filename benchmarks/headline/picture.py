@@ -20,7 +20,7 @@ def draw(rows: Sequence[Row], file: Path) -> None:
         axes.plot(row.seeds, [place] * len(row.seeds), "o", color="black", markersize=3)
         is_ruined = math.isnan(row.attacked)
         label = "diverges" if is_ruined else f"{row.attacked:.0f} %"
-        axes.text(1, place, label, va="center", color="white" if colour == "C0" else "black")
+        axes.text(90, place, label, va="center", ha="right")
     axes.set_yticks(range(len(rows)), [row.network for row in rows])
     axes.set_title("Test accuracy under the worst attack found", loc="left", fontsize="medium", fontweight="bold")
     axes.set(xlim=(0, 90), ylim=(len(rows) - 0.5, -0.5))
