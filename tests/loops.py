@@ -14,6 +14,7 @@ from p2pnode.monitoring.log import read_log
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.frozen_base import frozen_base
 from p2pnode.training.parameters.pretrained_files import pretrained_parameters
+from p2pnode.training.parameters.start_weights import start_parts
 from tests.loopback import PATIENCE_S, found_network
 
 EXACT = {"codec": "float32", "outer_momentum": 0.0}
@@ -28,7 +29,12 @@ def as_if_loaded(model):
 def homes_for(model, folder, nodes=1, f=0, *, rounds=3, personal=None, training=None, scoring=None, wait_s=0, **recipe):
     """The homes of a network that starts with this model, and has 4 local steps. `wait_s` is `start_wait_s`."""
     training = {"task": "script", "model": asdict(weights.fingerprint(model, personal)), **(training or {})}
-    start = weights.to_safetensors(model, {}, base=as_if_loaded(model))
+    base = as_if_loaded(model) - weights.own_names(model, personal)
+    start = (
+        b"".join(start_parts(model, {}, base, personal)[0])
+        if personal
+        else weights.to_safetensors(model, {}, base=base)
+    )
     recipe = {"name": "consensus", "local_steps": 4, **recipe}
     return found_network(
         folder,

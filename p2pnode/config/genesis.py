@@ -194,6 +194,8 @@ class ModelFingerprint(Settings):
         layout: digest of the names, shapes and dtypes of all weights, and of which are exchanged.
         start: digest of the initial weights.
         meaning: settings that sites must share beside the weights, such as the labels of a Hugging Face model.
+        personal: the layers that each site keeps to itself, separated by commas. `layout` has only their names, and
+            `start` leaves them out.
         scaling: the statistics with which the initial weights were trained. They replace those of the schema, and
             the sites agree on none. A network of tables has them exactly if it begins with given weights.
     """
@@ -206,6 +208,11 @@ class ModelFingerprint(Settings):
         Field(max_length=MEANINGS_MAX, strict=False, exclude_if=lambda lines: not lines),
         _ONLY_REFUSES,
     ] = ()
+    personal: Annotated[
+        str | None,
+        Field(min_length=1, max_length=2**18, exclude_if=lambda names: names is None),
+        Harmless("it only keeps weights at the site"),
+    ] = None
     scaling: Annotated[Scaling | None, Field(exclude_if=lambda scaling: scaling is None)] = None
 
 
@@ -228,6 +235,11 @@ class Training(TrainingFields):
     def scaling(self) -> Scaling | None:
         """The statistics that came with the initial weights."""
         return None if self.model is None else self.model.scaling
+
+    @property
+    def personal(self) -> str | None:
+        """The layers whose shapes and initial values are each site's own."""
+        return None if self.model is None else self.model.personal
 
     @property
     def has_coded_model(self) -> bool:

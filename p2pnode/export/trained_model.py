@@ -366,10 +366,10 @@ def _load_model_alone(home: Home, genesis: Genesis, source: str) -> tuple[nn.Mod
     """
     module = initial(own(source).factory, genesis.seed)
     if _has_current_model(home, genesis):
-        Start(home).load(module)
+        Start(home).load(module, genesis.training.personal)
         return weights.load_weights(module, weights.read(home.model)[0], home.model), step_of(home.model)
     checkpoint = _checkpoint(home, genesis)
-    if checkpoint.tensors.keys() & {"personal", "loop"}:
+    if genesis.training.personal or checkpoint.tensors.keys() & {"personal", "loop"}:
         raise _needs_task(source, "the run is unfinished, and only a task knows the layers that stay at this site")
     if norm_layers(load_start(home, genesis, module, None)):
         raise _needs_task(source, "the run is unfinished, so the BatchNorm statistics must be computed from data")

@@ -48,6 +48,7 @@ from p2pnode.training.parameters.normalisation import (
     recomputed_norm_stats,
     running_statistics,
 )
+from p2pnode.training.parameters.personal_constants import PersonalConstants
 from p2pnode.training.parameters.tensors import small_buffers
 from p2pnode.training.parameters.transfers import CHUNK, Scaling, Transfers
 from p2pnode.training.run_ahead import RunAhead
@@ -179,7 +180,7 @@ class Trainer:
         self._start = self._model.exchanged, self._model.personal
         """The model at which the last `add_update` began."""
         self._first_buffers = {name: each.to(CPU, copy=True) for name, each in small_buffers(module).items()}
-        self._vocabulary = vocabulary(module)
+        self._vocabulary, self._constants = vocabulary(module), PersonalConstants(module, task.personal)
         self.notices.add(*self._unused(module))
         self.private = private
         if private is not None:
@@ -723,10 +724,12 @@ class Trainer:
 
     def state(self, *, copied: bool = True) -> dict[str, Tensor]:
         """All that steps change, on the CPU: `model` is the exchanged part of θ, `personal` the rest, if there is any.
-        All else is the optimiser's. Without `copied`, valid until the next call."""
+        All else is the optimiser's, or of `PersonalConstants`. Without `copied`, valid until the next call."""
         self.take_outcome()
         live = {"model": self._model.exchanged, "personal": self._model.personal, **self._optimiser.state()}
-        return {name: tensor.to("cpu", copy=copied) for name, tensor in live.items() if len(tensor)}
+        return {
+            name: tensor.to("cpu", copy=copied) for name, tensor in live.items() if len(tensor)
+        } | self._constants.state
 
     def local_state(self) -> dict[str, Tensor]:
         """`state` without the model. Valid until the next call."""
@@ -734,7 +737,7 @@ class Trainer:
         if not runs_on:
             self._halt()
         live = {"personal": self._next_personal if runs_on else self._model.personal, **self._optimiser.state()}
-        return {name: tensor.cpu() for name, tensor in live.items() if len(tensor)}
+        return {name: tensor.cpu() for name, tensor in live.items() if len(tensor)} | self._constants.state
 
     def restore(self, state: dict[str, Tensor]) -> None:
         """Return to a `state()`. Later steps repeat bit for bit, unless the user changed the optimiser.
@@ -748,6 +751,7 @@ class Trainer:
             self._ahead.halt()
             self._ahead.drop()
         self._optimiser.restore(state)
+        self._constants.restore(state, *(model.module for model in (self._model, *self._copies)))
         self._model.load(theta)
         self._note_own_write()
         self._next_personal = self._model.personal

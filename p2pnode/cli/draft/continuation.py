@@ -113,9 +113,9 @@ class Certified:
             ) from error
         if own:
             raise ConfigError(
-                f"--continue: in run {self.number}, each site has its own {own[0]}, which would leave this site and "
-                "replace the others'",
-                remedy=_WITHOUT,
+                f"--continue: in run {self.number}, each site has its own {own[0]}, which no next run inherits",
+                remedy="give --start a file from `p2pnode export` in its place, and let each site's code load the "
+                "personal layers from its own export",
                 code="continue.personal-weights",
             )
         return {}
@@ -161,11 +161,13 @@ class Kept(Certified):
         return self.step if self.extended else None
 
     def _own_weights(self) -> dict[str, Tensor]:
+        from p2pnode.training.parameters.personal import is_personal
         from p2pnode.training.parameters.start_weights import Start
 
         initial = Start(self.files)
+        own = [name for name in self.own if not (initial and is_personal(name, self.genesis.training.personal))]
         # If the home has all initial weights, a name that they lack is of a frozen base, which is not offered.
-        if (lacking := [name for name in self.own if name not in initial]) and (initial.lacks_public or not initial):
+        if (lacking := [name for name in own if name not in initial]) and (initial.lacks_public or not initial):
             raise ConfigError(
                 f"--kept: this site's own {lacking[0]} would leave it, since the home lacks its initial value",
                 remedy="let another member propose",

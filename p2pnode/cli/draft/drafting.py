@@ -129,12 +129,8 @@ def draft_network(
         print_status("[bold]shared[/]", disclosure(plan.schema, kept=_keeps_statistics(spec)))
     if chosen.start is not None and chosen.privacy is not None:
         print_status("[yellow]note[/]", "this run's noise does not protect the data behind the initial weights")
-    if spec is not None and spec.personal and trial is None and (script or chosen.start is not None):
-        print_status(
-            "[yellow]note[/]",
-            f"all members get the initial weights, also those of the personal {spec.personal.replace(',', ', ')}. If "
-            "this site's data trained these, begin with untrained ones instead",
-        )
+    if spec is not None and spec.personal and chosen.start is not None:
+        print_status("[yellow]note[/]", "personal layers begin with the values that each site's own code gives them")
     facts = replace(facts, schema=plan.schema, rows=plan.rows, class_counts=plan.class_counts)
     if chosen.privacy is not None and (sites := sites if trial is None else trial.nodes):
         facts = replace(facts, sites=sites, spent=spent, samples=_samples(chosen, plan, sites))

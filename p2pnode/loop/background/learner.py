@@ -27,6 +27,7 @@ from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.host_copies import each_on_host
 from p2pnode.training.overlap import NO_OVERLAP, RUNNING, Overlap, Phase, Progress
 from p2pnode.training.parameters.normalisation import load_statistics, running_statistics
+from p2pnode.training.parameters.personal_constants import PersonalConstants
 from p2pnode.training.parameters.sharded import pieces
 from p2pnode.training.parameters.tensors import assign, is_dense
 from p2pnode.training.parameters.transfers import Scaling
@@ -71,6 +72,7 @@ class LoopLearner:
     def __init__(self, model: LiveModel, samples: int | None, warn: Callable[[Finding], None] = lambda _: None) -> None:
         self._model, self._warn, self.length, self.samples = model, warn, model.length, samples
         self.exchanged, self.personal, self.norm_layers = model.exchanged, model.personal, model.norm_layers
+        self._constants = PersonalConstants(model.module, model.personal, floats=False)
         self.before_gradient: Callable[[], None] = lambda: None
         self.computing: AbstractContextManager[None] = nullcontext()
         self.steering: Steering | None = None
@@ -303,7 +305,7 @@ class LoopLearner:
         return None if limit is None else reported
 
     def local_state(self) -> dict[str, Tensor]:
-        return {"loop": self._own} if len(self._own) else {}
+        return ({"loop": self._own} if len(self._own) else {}) | self._constants.state
 
     def restore(self, state: dict[str, Tensor]) -> None:
         def take() -> None:
@@ -313,6 +315,7 @@ class LoopLearner:
             elif own.shape != self._own.shape:
                 raise ShapeMismatch("the checkpoint has other personal layers or running statistics than the model")
             self._write(state["model"])
+            self._constants.restore(state, self._model.module)
             for tensor, values in zip(tensors, own.split_with_sizes([each.numel() for each in tensors]), strict=True):
                 assign(tensor, values.view(tensor.shape))
             self._own = self._copy_own()

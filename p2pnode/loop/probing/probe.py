@@ -109,16 +109,17 @@ class Probe(Backend):
     def _write_start(self) -> None:
         """Writes the model's initial weights into the folder, and adds the model's fingerprint to the description."""
         module, public = self._module, bool(os.environ.get(environment.PUBLIC))
-        first_run = self._home.path / FIRST_RUN
-        base = frozen_base(module, (lambda: json.loads(first_run.read_bytes())) if exists(first_run) else None)
+        first_run, personal = self._home.path / FIRST_RUN, self._description.personal
+        again = (lambda: json.loads(first_run.read_bytes())) if exists(first_run) else None
+        base = frozen_base(module, again, personal=personal)
         if start := os.environ.get(environment.START):
-            weights.load_weights(module, weights.Stored(Path(start)), start)
+            weights.load_weights(module, weights.Stored(Path(start)), start, personal=personal)
         if self._data is not None and (records := self._data.readable) is not None:
             require_no_records(weights.untied(module), records, base.names)
-        outside = outside_digests(module, self._description.personal)
-        fingerprint = asdict(weights.fingerprint(module, self._description.personal))
-        about = {**base.metadata, **marks(module, self._description.personal)}
-        parts, public_bytes = start_parts(module, about, base.names, public=public)
+        outside = outside_digests(module, personal)
+        fingerprint = asdict(weights.fingerprint(module, personal))
+        about = {**base.metadata, **marks(module, personal)}
+        parts, public_bytes = start_parts(module, about, base.names, personal, public=public)
         write_parts(self._home.start, parts)
         found = replace(self._description, model=fingerprint, public_bytes=public_bytes, outside=outside)
         self._description = replace(found, presumed=base.presumed, sent=base.sent)

@@ -72,7 +72,7 @@ class Description(BaseModel, frozen=True):
         return load_record(cls, _FORMAT, path, "run your script again, or add --task")
 
 
-def describe(module: nn.Module, start: Path) -> Description | None:
+def describe(module: nn.Module, start: Path, personal: str | None = None) -> Description | None:
     """Returns what is needed besides the weights to save the Hugging Face model in `module` as a folder.
 
     It describes the outermost model of transformers or peft that holds all trainable parameters. It returns None if the
@@ -81,6 +81,7 @@ def describe(module: nn.Module, start: Path) -> Description | None:
     Args:
         module: the trained module, which may be the model itself or a wrapper around it.
         start: the path of the network's file of initial weights. The file need not exist.
+        personal: the layers that this file leaves to each site.
     """
     trainable = {parameter for parameter in nn.Module.parameters(module) if parameter.requires_grad}
     for name, layer in module.named_modules():
@@ -90,7 +91,8 @@ def describe(module: nn.Module, start: Path) -> Description | None:
             # A model that cannot be described must not raise, because its weights must be saved all the same.
             with suppress(AttributeError, KeyError, TypeError, ValueError):
                 if getattr(layer, "peft_config", None):
-                    return _of_adapter(layer, prefix, start)
+                    initial = {*(weights.Stored(start) if is_file(start) else ()), *weights.own_names(module, personal)}
+                    return _of_adapter(layer, prefix, set(map(weights.plain_name, initial)))
                 return _of_model(layer, prefix)
             break
     return None
@@ -169,7 +171,7 @@ def _origin(model: Any) -> str:  # noqa: ANN401
     return candidates[0].repository or str(candidates[0].root)
 
 
-def _of_adapter(model: Any, prefix: str, start: Path) -> Description | None:  # noqa: ANN401
+def _of_adapter(model: Any, prefix: str, initial: set[str]) -> Description | None:  # noqa: ANN401
     """Returns the configuration and the weight names with which a model's peft adapter is saved as a folder.
 
     It returns None if the model has several adapters, or if weights outside the adapter were trained. It also returns
@@ -197,14 +199,14 @@ def _of_adapter(model: Any, prefix: str, start: Path) -> Description | None:  # 
             settings["revision"] = settings.get("revision") or folder.revision
     names = {wrapper + name: own[id(tensor)] for name, tensor in saved.items()}
     # No pretrained file has resized embeddings or a new pooler, so the adapter's file must include them.
-    random = set(map(id, _possibly_random(model, own, start))) - set(map(id, saved.values()))
+    random = set(map(id, _possibly_random(model, own, initial))) - set(map(id, saved.values()))
     for name, tensor in weights.untied(model).items():
         if id(tensor) in random and ".original_module." not in name:
             names[wrapper + name] = own[id(tensor)]
     return Description(configs={"adapter_config": settings}, names=names, prefix=prefix)
 
 
-def _possibly_random(model: nn.Module, names: Mapping[int, str], start: Path) -> list[Tensor]:
+def _possibly_random(model: nn.Module, names: Mapping[int, str], initial: set[str]) -> list[Tensor]:
     """Returns the tensors of an adapter's base that may be random or trained, and that its loader may thus lack.
 
     These are the frozen parameters that the pretrained files lack. As far as each group is small, the result also has
@@ -213,10 +215,9 @@ def _possibly_random(model: nn.Module, names: Mapping[int, str], start: Path) ->
     Args:
         model: the model that has the adapter.
         names: the name of each weight in the trained module, by the `id` of its tensor.
-        start: the path of the network's file of initial weights. The file need not exist.
+        initial: the plain names of the network's initial weights, and of the personal ones.
     """
-    missing, initial = unmatched(model), set(weights.Stored(start) if is_file(start) else ())
-    loaded = pretrained_parameters(model)
+    missing, loaded = unmatched(model), pretrained_parameters(model)
     unknown = missing.unexplained | {each for each in nn.Module.parameters(model) if not each.requires_grad} - loaded
     travelled = [each for each in unknown if weights.plain_name(names.get(id(each), "")) in initial]
     buffers = [each for each in nn.Module.buffers(model) if id(each) in names]

@@ -49,7 +49,7 @@ def folder_description(module: nn.Module, start: Path, compact: Mapping[str, str
     Args:
         compact: the metadata that `file_content` returns for this module and this file of initial weights.
     """
-    description = pretrained.describe(module, start)
+    description = pretrained.describe(module, start, compact.get(weights.PERSONAL))
     has_changed = is_file(start) and compact.get(weights.BASE) != weights.read_metadata(start).get(weights.BASE)
     return None if description is not None and description.is_adapter and has_changed else description
 
@@ -76,8 +76,9 @@ def final_content(
 
 
 def run_metadata(genesis: Genesis, step: int | None) -> dict[str, object]:
-    """Returns the metadata that identify the run of an exported model: its task, its step, and its network's hash."""
-    return {"task": genesis.training.task, "step": step, "network": genesis.network.hex()}
+    """Returns the metadata that state the run of an exported model: its task, step, network and personal layers."""
+    own = {weights.PERSONAL: genesis.training.personal} if genesis.training.personal else {}
+    return {"task": genesis.training.task, "step": step, "network": genesis.network.hex(), **own}
 
 
 def is_compact(file: Path) -> bool:
@@ -100,11 +101,11 @@ def file_content(
         plain: True removes the segments that `torch.compile` and `checkpoint_wrapper` insert into the weights' names.
     """
     base, initial = None, None
-    if start is not None and is_compact(start):
-        stored = weights.Stored(start)
-        base = weights.left_out(module, {*stored, *weights.public_names(stored.metadata, start)})
-        initial = stored.metadata.get(weights.BASE)
     known = {name: str(value) for name, value in about.items() if value is not None}
+    if start is not None and is_compact(start):
+        stored, own = weights.Stored(start), weights.own_names(module, known.get(weights.PERSONAL))
+        base = weights.left_out(module, {*stored, *weights.public_names(stored.metadata, start), *own})
+        initial = stored.metadata.get(weights.BASE)
     tensors, metadata = weights.content(module, known, base)
     if metadata.get(weights.BASE, initial) != initial:
         tensors, metadata = weights.content(module, known, None)

@@ -134,9 +134,9 @@ def describe_task(
     again = partial(second_build.digests, absolute_reference(text), data_dir, seed, cwd)
     if outside := outside_digests(module, chosen.personal):
         require_repeated(outside, again(frozen=False))
-    base = frozen_base(module, partial(again, frozen=True), travelling)
+    base = frozen_base(module, partial(again, frozen=True), travelling, chosen.personal)
     if start is not None and given is not None:
-        weights.load_weights(module, given, start)
+        weights.load_weights(module, given, start, personal=chosen.personal)
     if own_task is not None and (loaded := _at_hand(text, data_dir)) is not None:
         for records in (loaded.train, loaded.test):
             require_no_records(weights.untied(module), records, base.names)
@@ -145,7 +145,7 @@ def describe_task(
     about = {"task": defaults.name, **base.metadata, **({} if private else marks(module, chosen.personal))}
     if own_task is None and start is None:
         about[weights.DRAWN] = str(seed)
-    parts, public_bytes = start_parts(module, about, base.names, public=public)
+    parts, public_bytes = start_parts(module, about, base.names, chosen.personal, public=public)
     return TaskSpec(
         defaults,
         absolute_reference(text) if own_task is not None and own_task.loss is not None else None,
@@ -244,20 +244,21 @@ def start_replaces_trained(home: Home, module: nn.Module) -> bool:
 
 
 def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | None = None) -> nn.Module:
-    """Give a module the network's initial weights, and return it.
+    """Give a module the network's initial weights, and return it. Its personal layers keep their values.
 
     Raises:
         ConfigError: if its layout, its meaning, its frozen base or the initial weights differ from the genesis.
     """
-    model, wrapped = genesis.training.model, False
+    model, wrapped, own = genesis.training.model, False, genesis.training.personal and personal
     if model is not None:
-        if wrapped := weights.without_values(module, personal).layout != model.layout:
-            _refuse_other_dtype(module, personal, model)
-            _refuse_other_order(module, personal, model, home)
-        _require_layout(weights.without_values(module, personal, wrapped=wrapped), model, home)
-    (start := Start(home)).load(module, checked=model is None)
-    if model is not None and weights.start_digest(module, wrapped=wrapped) != model.start:
-        start.load(module)  # it may know the cause
+        described = partial(weights.without_values, module, personal, alike=own is None)
+        if wrapped := described().layout != model.layout:
+            _refuse_other_dtype(module, described, model)
+            _refuse_other_order(module, described, model, home)
+        _require_layout(described(wrapped=wrapped), model, home)
+    (start := Start(home)).load(module, own, checked=model is None)
+    if model is not None and weights.start_digest(module, own, wrapped=wrapped) != model.start:
+        start.load(module, own)  # it may know the cause
         raise ConfigError(
             "model: it begins with other weights than the genesis",
             remedy=f"copy {home.start.name} from the creator of the genesis to {home.start}",
@@ -374,10 +375,12 @@ def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
     return build(name, data_dir)
 
 
-def _refuse_other_dtype(module: nn.Module, personal: str | None, model: ModelFingerprint) -> None:
+def _refuse_other_dtype(
+    module: nn.Module, described: Callable[..., weights.Fingerprint], model: ModelFingerprint
+) -> None:
     """Name the dtypes of the trainable parameters, if they are all that differs."""
     for dtype in (torch.float32, torch.bfloat16, torch.float16, torch.float64):
-        if weights.without_values(module, personal, trained_as=dtype).layout == model.layout:
+        if described(trained_as=dtype).layout == model.layout:
             own = " and ".join(sorted({str(each.dtype) for each in nn.Module.parameters(module) if each.requires_grad}))
             raise ConfigError(
                 f"model: it is another than the genesis': its trained weights are {own} here, and {dtype} there",
@@ -387,11 +390,13 @@ def _refuse_other_dtype(module: nn.Module, personal: str | None, model: ModelFin
             )
 
 
-def _refuse_other_order(module: nn.Module, personal: str | None, model: ModelFingerprint, home: Home) -> None:
+def _refuse_other_order(
+    module: nn.Module, described: Callable[..., weights.Fingerprint], model: ModelFingerprint, home: Home
+) -> None:
     """Names the first weight that is out of place, if the genesis confirms that only the order of weights differs."""
     names = weights.layout_names(module)
     order = Start(home).in_founders_order(names)
-    if order and weights.without_values(module, personal, order=order).layout == model.layout:
+    if order and described(order=order).layout == model.layout:
         here, there = next(pair for pair in zip(names, order, strict=True) if pair[0] != pair[1])
         raise ConfigError(
             f"model: it has the layers of the genesis in another order: {here} comes before {there} here, and after "

@@ -47,7 +47,10 @@ class FrozenBase:
 
 
 def frozen_base(
-    module: nn.Module, second_build: Callable[[], Mapping[str, str]] | None = None, travelling: Collection[str] = ()
+    module: nn.Module,
+    second_build: Callable[[], Mapping[str, str]] | None = None,
+    travelling: Collection[str] = (),
+    personal: str | None = None,
 ) -> FrozenBase:
     """Returns the frozen parameters of the module that need not travel.
 
@@ -55,8 +58,10 @@ def frozen_base(
         second_build: It returns the digests of the frozen parameters as another process has built them, by name. It is
             called only if some weights would be presumed. With None, these count as repeated.
         travelling: The names of weights that travel in any case.
+        personal: It names the layers that each site keeps to itself. They neither travel nor belong to the base.
     """
-    every = {name: each for name, each in weights.frozen(module).items() if name not in travelling}
+    others = {*travelling, *weights.own_names(module, personal)}
+    every = {name: each for name, each in weights.frozen(module).items() if name not in others}
     new = set(map(id, unmatched(module).new))
     frozen = {name: each for name, each in every.items() if id(each) not in new}
     in_files = in_pretrained_files(module, frozen, uniform=True).keys()

@@ -2,9 +2,13 @@
 
 The personal part is one layer, such as a head, or several, as in FedBN. Inside p2pnode, one string names it: the names
 of layers, parameters or buffers, separated by commas.
+
+A network knows only the names of personal weights. Their shapes and values are those that each site's code gives them:
+no fingerprint, file of initial weights or signature holds either.
 """
 
 from collections.abc import Iterable
+from functools import lru_cache
 
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
@@ -16,6 +20,9 @@ type Personal = str | Iterable[str] | None
 
 CHECKPOINTED = "_checkpoint_wrapped_module."
 """Torch's `checkpoint_wrapper` adds this segment to the paths of weights, but removes it from `state_dict` keys."""
+
+_PEFT = "base_model.model."
+"""Peft puts this segment into the paths of a model's weights, but the layers remain attributes of the wrapper."""
 
 _NORMS = (_NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
@@ -47,20 +54,40 @@ def is_personal(name: str, personal: str | None) -> bool:
     Args:
         personal: The comma-separated names of that part's layers, parameters or buffers, or None if there is none.
     """
-    paths = (f"{name}.", f"{name}.".replace(CHECKPOINTED, ""))
-    return personal is not None and any(path.startswith(f"{part}.") for path in paths for part in personal.split(","))
+    return personal is not None and any(_is_in(path, personal) for path in {name, name.replace(_PEFT, "")})
+
+
+def _is_in(name: str, personal: str) -> bool:
+    return _plain(name).startswith(_parts(personal))
+
+
+@lru_cache(maxsize=4)
+def _parts(personal: str) -> tuple[str, ...]:
+    return tuple(map(_plain, personal.split(",")))
+
+
+def _plain(path: str) -> str:
+    """Appends a dot, and removes the segments of `torch.compile` and `checkpoint_wrapper`, as a file's names do."""
+    return f"{path}.".replace(CHECKPOINTED, "").replace("_orig_mod.", "")
 
 
 def require_parts(module: nn.Module, personal: str) -> None:
     """Checks that each of the comma-separated names in `personal` is a valid part of the model for a site to keep.
 
     Raises:
-        ConfigError: A name matches no parameter or buffer, or the names include only one of a layer's running mean and
-            running variance.
+        ConfigError: A name matches no parameter or buffer, or two layers; or the names include only one of a layer's
+            running mean and running variance.
     """
     weights = dict(module.named_parameters(remove_duplicate=False)) | dict(module.named_buffers(remove_duplicate=False))
     for part in personal.split(","):
-        if not any(is_personal(name, part) for name in weights):
+        found = {_is_in(name, part): name for name in weights if is_personal(name, part)}
+        if len(found) > 1:
+            raise ConfigError(
+                f"personal = {part!r}: it names both {found[True]} and {found[False]}",
+                remedy=f"rename {part} in the outer model",
+                code="personal.not-a-name",
+            )
+        if not found:
             example = next((name for name, _ in reversed(list(module.named_parameters()))), "").rpartition(".")[0]
             raise ConfigError(
                 f"personal = {part!r}: none of the trainable parameters are in it",

@@ -38,7 +38,12 @@ _COPY_OF = "public_digest"
 
 
 def start_parts(
-    module: nn.Module, about: Mapping[str, str], base: Collection[str] | None, *, public: bool = False
+    module: nn.Module,
+    about: Mapping[str, str],
+    base: Collection[str] | None,
+    personal: str | None = None,
+    *,
+    public: bool = False,
 ) -> tuple[Iterator[bytes | memoryview], int]:
     """Returns the bytes of the file of initial weights, piece by piece, and the size of the public weights in bytes.
 
@@ -48,10 +53,12 @@ def start_parts(
     Args:
         about: Entries for the file's metadata.
         base: The names of the frozen weights to leave out. With None, the file holds the whole `state_dict`.
+        personal: It names the layers that each site keeps to itself. The file leaves them out.
         public: True leaves the public weights out of the file, so that each site must load them itself.
     """
     tensors, metadata = weights.content(module, about, base)
-    order = weights.layout_names(module)
+    order, own = weights.layout_names(module), weights.own_names(module, personal)
+    tensors = {name: tensor for name, tensor in tensors.items() if name not in own}
     metadata[weights.ORDER] = json.dumps(sorted(range(len(order)), key=order.__getitem__), separators=(",", ":"))
     found = in_pretrained_files(module, tensors)
     size = sum(tensors[name].numel() * tensors[name].dtype.itemsize for name in found)
@@ -145,12 +152,13 @@ class Start(Mapping[str, Tensor]):
     def __len__(self) -> int:
         return len(self._places)
 
-    def load(self, module: nn.Module, *, checked: bool = True) -> None:
+    def load(self, module: nn.Module, personal: str | None = None, *, checked: bool = True) -> None:
         """Copies the initial weights into the module, or does nothing if the home has no file of initial weights.
 
         The module must already have the frozen and the public (pretrained) weights that the home's files leave out.
 
         Args:
+            personal: It names the layers that keep their values, as the genesis does.
             checked: False skips the check that the module has those weights. It is meant for a caller that checks the
                 digest of all the module's weights itself.
 
@@ -161,7 +169,7 @@ class Start(Mapping[str, Tensor]):
         if self._file is None:
             return
         brought = () if self._public is None else self._public.names
-        load = partial(weights.load_weights, module, self, self._home.start, brought=brought)
+        load = partial(weights.load_weights, module, self, self._home.start, brought=brought, personal=personal)
         # The public weights are checked before the frozen base, because their error names the pretrained model.
         if checked and self._public is not None:
             self._require_public(load(check_base=False), self._public)

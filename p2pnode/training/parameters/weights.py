@@ -74,6 +74,9 @@ BASE = "frozen base"
 It appears in the file's metadata, and among the tensors that `read` returns.
 """
 
+PERSONAL = "personal"
+"""Under this metadata key, a trained model names its personal layers, whose shapes no signature covers."""
+
 DRAWN = "drawn from the seed"
 """This metadata key marks initial weights that a plug-in's task has drawn, so the next run draws its own."""
 
@@ -133,15 +136,18 @@ class Fingerprint:
     Args:
         parameters: The number d of exchanged parameters, which is the length of the vector that nodes exchange.
         layout: The hex digest of the names, shapes, dtypes and order of all weights, and of which ones are exchanged.
-        start: The hex digest of the initial values. It leaves out running statistics, which differ between nodes.
+            Of personal weights, it has only the names.
+        start: The hex digest of the initial values. It leaves out running statistics and personal weights.
         meaning: The settings that decide what the weights and outputs mean, such as the order of the labels, as lines
             `name = value`; see `p2pnode.training.parameters.model_settings`.
+        personal: The comma-separated names of the layers that each site keeps to itself, or None if there are none.
     """
 
     parameters: int
     layout: str
     start: str
     meaning: tuple[str, ...] = ()
+    personal: str | None = None
 
 
 def fingerprint(module: nn.Module, personal: str | None = None) -> Fingerprint:
@@ -150,11 +156,11 @@ def fingerprint(module: nn.Module, personal: str | None = None) -> Fingerprint:
     Args:
         personal: The comma-separated names of the layers that each site keeps to itself, or None if there are none.
     """
-    return replace(without_values(module, personal), start=start_digest(module))
+    return replace(without_values(module, personal), start=start_digest(module, personal), personal=personal)
 
 
-def start_digest(module: nn.Module, *, wrapped: bool = False) -> str:
-    """Returns the hex digest of the values of the module's weights, without running statistics.
+def start_digest(module: nn.Module, personal: str | None = None, *, wrapped: bool = False) -> str:
+    """Returns the hex digest of the values of the module's weights, without running statistics and personal weights.
 
     This digest is the field `start` of the model's `Fingerprint`.
 
@@ -162,9 +168,9 @@ def start_digest(module: nn.Module, *, wrapped: bool = False) -> str:
         wrapped: True reproduces the digest of earlier releases, which took all weights in a `checkpoint_wrapper` for
             constants.
     """
-    digest, running = blake3.blake3(_DOMAIN + b"start"), _running(module, wrapped=wrapped)
+    digest, own = blake3.blake3(_DOMAIN + b"start"), _running(module, wrapped=wrapped) | own_names(module, personal)
     for name, tensor in _weights(module).items():
-        if name not in running:
+        if name not in own:
             _feed(digest, tensor)
     return digest.hexdigest()
 
@@ -174,6 +180,7 @@ def without_values(
     personal: str | None = None,
     *,
     wrapped: bool = False,
+    alike: bool = False,
     trained_as: torch.dtype | None = None,
     order: Sequence[str] = (),
 ) -> Fingerprint:
@@ -183,15 +190,19 @@ def without_values(
         personal: The comma-separated names of the layers that each site keeps to itself, or None if there are none.
         wrapped: True reproduces the fingerprint in a genesis of earlier releases, which took all weights in a
             `checkpoint_wrapper` for constants.
+        alike: True reproduces the fingerprint in a genesis that does not name its personal layers. All its sites begin
+            with the founder's.
         trained_as: A dtype that the fingerprint assumes for all trainable parameters. None uses their real dtypes.
         order: The `layout_names` in an order that the fingerprint assumes. If it is empty, their real order counts.
     """
     exchanged = {_stored_name(name, wrapped): each for name, each in exchanged_parameters(module, personal).items()}
-    running = _running(module, wrapped=wrapped)
+    running, own = _running(module, wrapped=wrapped), own_names(module, None if alike else personal)
     layout = blake3.blake3(_DOMAIN + b"layout")
     places = {name: place for place, name in enumerate(order)}
     for name, tensor in sorted(_weights(module).items(), key=lambda item: places.get(plain_name(item[0]), 0)):
-        if name not in running:
+        if name in own:
+            layout.update(f"{plain_name(name)!r} is personal\n".encode() * (name not in running))
+        elif name not in running:
             dtype = trained_as if trained_as and tensor.requires_grad else tensor.dtype
             layout.update(f"{plain_name(name)!r} {dtype} {tuple(tensor.shape)} {name in exchanged}\n".encode())
             if tensor.layout != torch.strided:
@@ -204,6 +215,13 @@ def without_values(
     parameters = sum(parameter.numel() for parameter in exchanged.values())
     settings = meaning(module, outputs=not frees_outputs(module, personal), exchanged=exchanged.values())
     return Fingerprint(parameters, layout.hexdigest(), "", settings)
+
+
+def own_names(module: nn.Module, personal: str | None) -> set[str]:
+    """Returns the keys of the personal weights in the module's `state_dict`, with all names of a tied one."""
+    named = {} if personal is None else _weights(module)
+    own = {id(tensor) for name, tensor in named.items() if is_personal(name, personal)}
+    return {name for name, tensor in named.items() if id(tensor) in own}
 
 
 def layout_names(module: nn.Module) -> list[str]:
@@ -560,6 +578,7 @@ def load_weights(
     source: str | Path,
     *,
     brought: Collection[str] = (),
+    personal: str | None = None,
     check_base: bool = True,
 ) -> nn.Module:
     """Copies the given weights into the module, converted to the module's dtypes, and returns the module.
@@ -571,6 +590,7 @@ def load_weights(
     Args:
         source: The origin of the weights, such as their file, which errors name.
         brought: The plain names of further weights that may be missing. The module keeps its own values for them.
+        personal: It names the layers that keep their own values, whatever `weights` has for them.
         check_base: False skips comparing the module's frozen weights with the digest.
 
     Raises:
@@ -584,8 +604,10 @@ def load_weights(
     wanted = {plain_name(name): tensor for name, tensor in _weights(module).items()}
     if all(name.startswith(_PARALLEL) for name in keys) and not any(name in wanted for name in keys):
         keys = {name.removeprefix(_PARALLEL): key for name, key in keys.items()}
+    own = set(map(plain_name, own_names(module, personal)))
+    keys = {name: key for name, key in keys.items() if name not in own and not is_personal(name, personal)}
     running = {plain_name(name) for name in _running(module)}
-    given = {id(wanted[name]) for name in (*keys, *brought) if name in wanted}
+    given = {id(wanted[name]) for name in (*keys, *brought, *own) if name in wanted}
     missing = [name for name, tensor in wanted.items() if id(tensor) not in given and name not in running]
     unknown = [name for name in (*keys, *brought) if name not in wanted]
     reshaped = [name for name, key in keys.items() if name in wanted and weights[key].shape != wanted[name].shape]

@@ -8,7 +8,8 @@ from torch import Tensor
 
 from p2pnode.config.genesis import Digest
 from p2pnode.config.settings import Settings
-from p2pnode.training.parameters.weights import tensor_digest
+from p2pnode.training.parameters.personal import is_personal
+from p2pnode.training.parameters.weights import PERSONAL, tensor_digest
 
 _DOMAIN = b"p2pnode/manifest/v1\0"
 
@@ -51,8 +52,9 @@ def layout(tensors: Mapping[str, Tensor]) -> Layout:
 
 
 def outline_of(forms: Layout, metadata: Mapping[str, str]) -> str:
-    """Returns the `outline` of a file whose tensors have this layout."""
-    return _digest([forms, dict(metadata)]).hex()
+    """Returns the `outline` of a file whose tensors have this layout. Of personal weights, it has only the names."""
+    common = {name: None if is_personal(name, metadata.get(PERSONAL)) else form for name, form in forms.items()}
+    return _digest([common, dict(metadata)]).hex()
 
 
 def _digest(value: object) -> bytes:

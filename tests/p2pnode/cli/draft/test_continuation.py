@@ -183,10 +183,12 @@ def test_script_goes_on_from_a_kept_model_whose_own_layers_stay_at_the_site(
     assert_quoted("docs/operate/recover.md", "kept too", f"note {start_notes(b, terms)[0].message} [start.kept]")
     [offered] = (file for file in a.founding.rglob("*.safetensors"))
     start, kept = (weights.read(file)[0] for file in (offered, model_file(a, 2)))
-    for name, is_exchanged in ("0.weight", True), ("1.weight", True), ("1.running_mean", False), ("2.weight", False):
+    for name, is_exchanged in ("0.weight", True), ("1.weight", True), ("1.running_mean", False):
         assert (start[name].equal(kept[name]), start[name].equal(initial[name])) == (is_exchanged, not is_exchanged)
-    a.pretrained.unlink()
-    assert "own 2.weight would leave it" in rejected("next", "propose", a.path, "--kept=2")
+    assert not {"2.weight", "2.bias"} & start.keys()
+    for file in a.path.rglob(a.start.name):
+        file.unlink()
+    assert "would leave it" in rejected("next", "propose", a.path, "--kept=2")
 
 
 def test_built_in_task_keeps_a_given_start_but_no_continued_one(trained, propose, rejected, call):
@@ -220,10 +222,14 @@ def test_own_task_keeps_its_statistics_and_random_constants(trained, propose, re
     assert torch.equal(task.model(1)(task.test.take(torch.arange(8))[0]), expected)
 
 
-def test_personal_layers_do_not_leave_the_site(trained, rejected, tmp_path):
+def test_personal_layers_do_not_leave_the_site(trained, propose, rejected, call, tmp_path):
     (tmp_path / "own.py").write_text(TASK.replace("PERSONAL", 'personal="head"'), encoding="utf-8")
     a, _ = trained("--task=own.py:task", "--standardize", "--lr=0.001")
     assert "each site has its own head." in rejected("next", "propose", a.path, "--continue")
+    assert call("export", a.path, "m")[0] == 0
+    install(propose(a, "--start=m"), a)
+    start, exported = (weights.read(file)[0] for file in (a.start, tmp_path / "m"))
+    torch.testing.assert_close(start, {name: each for name, each in exported.items() if not name.startswith("head.")})
 
 
 @pytest.mark.parametrize(("best", "waits"), [(1, True), (2, False), (None, True)])

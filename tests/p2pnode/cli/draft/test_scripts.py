@@ -66,14 +66,6 @@ def test_public_weights_are_proposed_if_they_save_much(call, tmp_path, script, p
     assert note in err if note else "--public-weights" not in err
 
 
-@pytest.mark.parametrize("personal", [None, "head,norm"])
-def test_founder_is_told_that_personal_layers_travel_at_the_start(call, tmp_path, script, personal):
-    script[2].write_text(ANSWERS.replace("personal=None", f"personal={personal!r}"), encoding="utf-8")
-    code, _, err = call("init", tmp_path / "net", "--address", "a=127.0.0.1:1", *script)
-    assert code == 0
-    assert "also those of the personal head, norm" in err if personal else "all members get" not in err
-
-
 def test_double_dash_still_ends_the_options(call, tmp_path):
     assert call("init", "--address", "a=127.0.0.1:1", "--", tmp_path / "plain")[0] == 0
     one, two = (home.member_card for home in found_network(tmp_path / "net", 2)[1])

@@ -16,7 +16,7 @@ from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.training.notices import seem_trained
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import unmatched
-from tests.loops import homes_for
+from tests.loops import homes_for, results, started
 from tests.own_code import found_own, modules_as_before  # noqa: F401
 from tests.raising import raises
 
@@ -77,6 +77,28 @@ def code(tmp_path):
     transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes)).save_pretrained(tmp_path / "base")
     (tmp_path / "tuned.py").write_text(CODE)
     return tmp_path / "tuned.py"
+
+
+@pytest.mark.nightly
+def test_personal_classifier_under_peft_has_each_sites_labels_and_a_certified_folder(code, tmp_path):
+    def lora(labels):
+        model = transformers.GPT2ForSequenceClassification.from_pretrained(tmp_path / "base", num_labels=labels)
+        return peft.get_peft_model(model, peft.LoraConfig(task_type="SEQ_CLS", r=2, fan_in_fan_out=True)).eval()
+
+    def site(model, home):
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with attach(model, optimizer, home.path, personal="score") as network:
+            while not network.finished:
+                model(TOKENS, labels=torch.tensor([1])).loss.backward()
+                optimizer.step()
+
+    models = lora(2), lora(5)
+    homes = homes_for(models[0], tmp_path / "net", 2, rounds=1, personal="score")
+    results(started(site, *each) for each in zip(models, homes, strict=True))
+    folder = tmp_path / "out"
+    assert "certificate" in export_from_home(homes[1], folder, folder=True)
+    loaded = peft.AutoPeftModelForSequenceClassification.from_pretrained(folder, num_labels=5).eval()
+    torch.testing.assert_close(loaded(TOKENS).logits, models[1](TOKENS).logits)
 
 
 def finished(code, name, compact=True):
