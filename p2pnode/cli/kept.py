@@ -1,6 +1,5 @@
 """Lets a command choose one of the models that a home has kept on the way, and lists them."""
 
-from contextlib import suppress
 from typing import Annotated, TypedDict
 
 import typer
@@ -12,9 +11,9 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.node.task_code import needs_code
-from p2pnode.storage.homes.kept_models import BEST, KeptModels, KeptScore, ended_with, with_kept_model, with_model
-from p2pnode.storage.homes.run_files import genesis_in, network_of, step_of
-from p2pnode.system.files import exists
+from p2pnode.storage.homes.kept_models import view, with_kept_model, with_model
+from p2pnode.storage.homes.model_record import BEST, KeptScore, ModelRecord, record_of
+from p2pnode.storage.homes.run_files import NAMES, genesis_in, network_of, step_of
 
 Kept = Annotated[
     str | None,
@@ -34,83 +33,70 @@ class KeptJson(TypedDict):
     """Whether it has the lowest loss."""
 
 
-def kept_or_own(files: Home, choice: str | None) -> Home:
-    """Returns a view of the run with the chosen kept model, or `files` itself without a choice.
+def chosen_model(files: Home, choice: str | None, *, has_code: bool) -> Home:
+    """Returns a view of the run with the model that `--kept` chooses, or else with the one that stands for the run.
 
-    The run's last step can always be chosen, also if the home has not kept that model a second time.
-    """
-    if choice is None or (choice == str(last := _last_step(files)) and last not in _readable(files).scores):
-        return files
-    return with_kept_model(files, KeptModels.load(files).chosen(choice))
-
-
-def _last_step(files: Home) -> int | None:
-    return step_of(files.checkpoint) or step_of(files.model)
-
-
-def model_for_export(files: Home, *, has_code: bool) -> Home:
-    """Returns a view of the run with the model that stands for it, and says so if that is not its final one.
+    It says so if that is not the run's final model. `files` itself means the final model, or the checkpoint.
 
     Raises:
-        ConfigError: The training has diverged, and the home has no earlier model.
+        ConfigError: The run lacks that model, or the training has diverged and has left no earlier one.
     """
-    from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE  # It loads torch.
-
-    if (step := ended_with(files)) is not None:
-        warn_of_verdicts(files)
-        return with_kept_model(files, step)
-    if AGAINST_DIVERGENCE not in (failure := failure_of(files) or ""):
-        return kept_or_own(files, _kept_of_unfinished(files, has_code=has_code))
-    index, sound = _readable(files), step_of(files.sound_model)
-    # The node names its best model in the failure only if that beats both the initial and the last one.
-    if index.best is not None and f"--kept {BEST}" in failure:
-        print_status("[yellow]warning[/]", f"this is the best kept model, of step {index.described(index.best)}")
-        return with_kept_model(files, index.best)
-    if sound is not None:
+    record = record_of(files)
+    ending, last = record.ending, step_of(files.checkpoint) or step_of(files.model)
+    if choice is None and ending is None:
+        choice = _kept_of_unfinished(files, record, has_code=has_code)
+    if choice == str(last) and last not in record.scores:  # The home need not keep its last model a second time.
+        is_final = ending is None or ending.round == last
+        return files if is_final else view(files, {NAMES.checkpoint.name: files.checkpoint})
+    if choice is not None:
+        return with_kept_model(files, record, record.chosen(choice))
+    if ending is None or not (ending.went_back or ending.is_ruined):
+        return files
+    if ending.kept is not None:
+        kept = with_kept_model(files, record, ending.kept)
+        if ending.went_back:
+            warn_of_verdicts(files)
+        else:
+            print_status("[yellow]warning[/]", f"this is the best kept model, of step {record.described(ending.kept)}")
+        return kept
+    if record.sound is not None:
+        sound = with_model(files, files.sound_model, record.sound)
         print_status("[yellow]warning[/]", "this is the model from before the weights began to grow")
-        return with_model(files, files.sound_model)
+        return sound
+    cause = Finding.of("run.failed", "bad", failure_of(files) or "training diverged").text
     raise ConfigError(
-        f"this run has failed, and has kept no earlier model: {Finding.of('run.failed', 'bad', failure).text}",
-        remedy=f"train again. To get its ruined model all the same, add --kept {_last_step(files)}",
+        f"this run has failed, and has kept no earlier model: {cause}",
+        remedy=f"train again. To get its ruined model all the same, add --kept {last}",
         code="export.ruined",
     )
 
 
-def _kept_of_unfinished(files: Home, *, has_code: bool) -> str | None:
+def _kept_of_unfinished(files: Home, record: ModelRecord, *, has_code: bool) -> str | None:
     """A run with `--keep-best` stands for its best model. And only the model's code can read a script's checkpoint."""
-    genesis, index = genesis_in(files.genesis), _readable(files)
-    if genesis is None or index.latest is None:
+    genesis, best, latest = genesis_in(files.genesis), record.best, record.latest
+    if genesis is None or latest is None or record.final or network_of(files.model) == genesis.network.hex():
         return None
-    if network_of(files.model) == genesis.network.hex():
-        return None
-    if genesis.keep_best and index.best is not None:
-        text = f"this run has --keep-best, and has not finished. By this site's scores, round {index.best} is the best"
-        print_status("[yellow]note[/]", text)
+    if genesis.keep_best and (record.unlisted or any(score.loss is not None for score in record.scores.values())):
+        text = f"this run has --keep-best, and has not finished. By this site's scores, round {record.chosen(BEST)}"
+        print_status("[yellow]note[/]", f"{text} is the best")
         return BEST
-    if has_code or not needs_code(genesis, NodeConfig.load(files.config)):
-        return None
-    text = f"this run has not finished, so this is the latest model that the home has kept, of step {index.latest}"
-    if (saved := step_of(files.checkpoint) or 0) > index.latest:
-        text += f". For the checkpoint of step {saved}, add --task FILE.py:NAME, where NAME makes the model"
-    print_status("[yellow]note[/]", text)
-    note_better_kept(files)
-    return str(index.latest)
-
-
-def note_better_kept(files: Home) -> None:
-    """Names the best kept model of a run without a result, unless it is the latest. A result has its verdicts."""
-    index = _readable(files)
-    if index.best is not None and index.latest is not None and index.best != index.latest and not exists(files.result):
-        best, latest = index.scores[index.best], index.scores[index.latest]
-        text = f"step {index.best} had {best}, and step {index.latest} {latest}. For the former, add --kept best"
+    choice = None
+    if not has_code and needs_code(genesis, NodeConfig.load(files.config)):
+        text = f"this run has not finished, so this is the latest model that the home has kept, of step {latest}"
+        if (saved := step_of(files.checkpoint) or 0) > latest:
+            text += f". For the checkpoint of step {saved}, add --task FILE.py:NAME, where NAME makes the model"
         print_status("[yellow]note[/]", text)
+        choice = str(latest)
+    if best is not None and best != latest:
+        text = f"step {best} had {record.scores[best]}, and step {latest} {record.scores[latest]}"
+        print_status("[yellow]note[/]", f"{text}. For the former, add --kept best")
+    return choice
 
 
-def kept_as_json(files: Home) -> list[KeptJson]:
-    index = _readable(files)
+def kept_as_json(record: ModelRecord) -> list[KeptJson]:
     return [
-        {"step": step, "loss": score.loss, "accuracy": score.accuracy, "best": step == index.best}
-        for step, score in sorted(index.scores.items())
+        {"step": step, "loss": score.loss, "accuracy": score.accuracy, "best": step == record.best}
+        for step, score in record.scores.items()
     ]
 
 
@@ -119,10 +105,3 @@ def kept_in_words(kept: list[KeptJson]) -> str:
         KeptScore(loss=one["loss"], accuracy=one["accuracy"]).described(one["step"], is_best=one["best"])
         for one in kept
     )
-
-
-def _readable(files: Home) -> KeptModels:
-    """A damaged index must not keep a command from the run's other files."""
-    with suppress(ConfigError):
-        return KeptModels.load(files)
-    return KeptModels()

@@ -29,8 +29,8 @@ from p2pnode.node.runtime.tally import counts_up_to
 from p2pnode.outputs.export import ContributionsJson, RecordedJson
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.sitedata.fit_record import read_fit
-from p2pnode.storage.homes.best_round import best_round
-from p2pnode.storage.homes.run_files import about, network_of
+from p2pnode.storage.homes.model_record import ending_of
+from p2pnode.storage.homes.run_files import network_of
 from p2pnode.system.files import following_umask, replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import read_json
@@ -143,10 +143,12 @@ def contributions_of(home: Home, genesis: Genesis, name: str, step: int, model: 
         step: the completed steps of the model's file.
         model: as in `ContributionsJson`.
     """
-    result = about(home.result) if step == genesis.training.steps else {}
-    if (genesis.keep_best or genesis.rollback) and model is not None and not result.get("certified"):
-        return None  # only the result names the round that the members chose
-    best = read_fit(home, genesis).model.rounds if genesis.training.newton else best_round(result)
+    ending = ending_of(home) if step == genesis.training.steps else None
+    if (genesis.keep_best or genesis.rollback) and model is not None and ending is None:
+        return None  # Only the run's end names the round that the members chose.
+    best = None if ending is None else ending.best_round
+    if genesis.training.newton:
+        best = read_fit(home, genesis).model.rounds
     rounds = step if best is None else best
     recipe = genesis.resolved_recipe
     counts = counts_up_to(home, genesis, rounds)

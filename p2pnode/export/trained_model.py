@@ -34,10 +34,9 @@ from p2pnode.outputs.export import ExportJson, MeasuredJson
 from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
-from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.default_run import default_run
-from p2pnode.storage.homes.kept_models import ended_with, with_kept_model
-from p2pnode.storage.homes.run_files import about as about_file
+from p2pnode.storage.homes.kept_models import checked_run
+from p2pnode.storage.homes.model_record import best_round
 from p2pnode.storage.homes.run_files import network_of, step_of
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import exists, following_umask, is_file
@@ -109,7 +108,7 @@ class TrainedModel:
 
 @user_code_errors()
 def load_from_home(home: Home, source: str | None = None, device: str = "auto") -> TrainedModel:
-    """Load the model from a home's checkpoint. The node may be running.
+    """Loads the model with which a run has ended, or else its checkpoint. The node may be running.
 
     Args:
         home: the node's files.
@@ -120,8 +119,7 @@ def load_from_home(home: Home, source: str | None = None, device: str = "auto") 
         ConfigError: if the home has an error, or the task's code is not configured.
         P2PNodeError: if there is no usable checkpoint.
     """
-    home = of_one_run(home)
-    home = home if (kept := ended_with(home)) is None else with_kept_model(home, kept)
+    home = checked_run(of_one_run(home))
     config = NodeConfig.load(home.config)
     genesis = _genesis(home, config)
     data_dir = Path(config.data_dir) if config.data_dir else None
@@ -198,7 +196,7 @@ def export_from_home(
     """
     require_replaceable(out, is_export)
     with following_umask(out, beside(out)):
-        return _export_run(of_one_run(home), out, source, folder=folder, compact=compact)
+        return _export_run(checked_run(of_one_run(home)), out, source, folder=folder, compact=compact)
 
 
 def _export_run(home: Home, out: Path, source: str | None, *, folder: bool, compact: bool) -> ExportJson:
@@ -239,8 +237,7 @@ def _has_trained_statistics(out: Path, start: Path) -> bool:
 
 
 def _add_best_round(result: ExportJson, home: Home) -> None:
-    """Only a finished run has a result."""
-    if (found := best_round(about_file(home.result))) is not None:
+    if (found := best_round(home)) is not None:
         result["best_round"] = found
 
 

@@ -1,6 +1,6 @@
 """What a node needs of whatever trains its model: the built-in `Trainer`, or the user's own loop."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol
 
@@ -66,6 +66,10 @@ class Learner(Protocol):
     @property
     def personal(self) -> str | None:
         """The name of the part of the model that stays at this node, if any."""
+
+    @property
+    def own_tensors(self) -> Mapping[str, Sequence[Tensor]]:
+        """The model's other tensors that training changes. `local_state` has each group flat, under its name."""
 
     @property
     def norm_layers(self) -> Sequence[nn.Module]:

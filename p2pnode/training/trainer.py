@@ -316,6 +316,10 @@ class Trainer:
         return chain.from_iterable(nn.Module.parameters(model.module) for model in (self._model, *self._copies))
 
     @property
+    def own_tensors(self) -> dict[str, list[Tensor]]:
+        return {"personal": [*self._model.named.values()][len(self.exchanged) :]}
+
+    @property
     def cuts(self) -> tuple[int, ...]:
         """Where the parts of a vector begin that are aggregated apart, after the first. Here a vector is one part."""
         return ()

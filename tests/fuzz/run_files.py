@@ -11,7 +11,7 @@ from p2pnode.monitoring.history import History
 from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.protocols.header import Slot
-from p2pnode.storage.homes.kept_models import KeptModels, KeptScore, index_file
+from p2pnode.storage.homes.model_record import KeptScore, Model, ModelRecord
 from p2pnode.storage.homes.runs import Runs
 from tests.loopback import LogBook
 from tests.p2pnode.config.test_genesis import GENESIS
@@ -51,10 +51,11 @@ def read_index(path):
 
 
 def read_kept(path):
+    """The checksum of the record stops the fuzzer early, so the input is also the index of an earlier release."""
     (home := Home(path.parent)).kept.mkdir(exist_ok=True)
-    index_file(home).write_bytes(path.read_bytes())
-    index = KeptModels.load(home)
-    index.with_model(5, KeptScore(loss=1.0), None).chosen("best")
+    (home.kept / "index.json").write_bytes(path.read_bytes())
+    ModelRecord.load(home).with_model(5, Model(score=KeptScore(loss=1.0))).thinned(None).described(5)
+    ModelRecord.load(_home_with(path, home.model_record.name))
 
 
 def read_last_status(path):

@@ -10,7 +10,8 @@ import uvloop
 from p2pnode.config.genesis import Genesis
 from p2pnode.node.rounds.certified.certificate import verify_model
 from p2pnode.node.rounds.scores.claims import Claim, Score, decode, encode, is_ruined
-from p2pnode.storage.homes.kept_models import KeptModels, model_file
+from p2pnode.storage.homes.kept_models import model_file
+from p2pnode.storage.homes.model_record import ModelRecord
 from p2pnode.training.parameters import weights
 from tests.p2pnode.node.rounds.scores import test_scoreboard
 from tests.p2pnode.node.rounds.scores.test_scoreboard import homes_for, make, play, state, to_the_end
@@ -96,7 +97,7 @@ def test_site_that_evaluates_only_at_the_end_still_scores_for_the_rollback_and_k
     for home in (homes := homes_for(tmp_path, rollback=True)):
         home.config.write_text(home.config.read_text().replace("evaluate_every", "# ") + "\nevaluate_every = 0\n")
     play(workers := [make(home).worker for home in homes])
-    assert (workers[0].scores.exported_round, [*KeptModels.load(homes[0]).scores]) == (6, [9])
+    assert (workers[0].scores.exported_round, [*ModelRecord.load(homes[0]).scores]) == (6, [9])
 
 
 @long
@@ -119,7 +120,7 @@ def test_sites_certify_the_earlier_model_say_so_and_keep_the_last(tmp_path, call
         assert (0 < best <= 6, result.accuracy > 0.7, result.certified, result.failure) == (True, True, True, None)
         assert [verdict.kind for verdict in result.verdicts] == ["rolled back"]
         verify_model(home.model, Genesis.load(home.genesis), home.model_certificate)
-        assert KeptModels.load(home).scores[9].loss > 2 * result.loss
+        assert ModelRecord.load(home).scores[9].loss > 2 * result.loss
     certified, earlier, last = (
         weights.read(file)[0]["0.weight"] for file in (home.model, model_file(home, best), model_file(home, 9))
     )

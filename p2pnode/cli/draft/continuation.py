@@ -28,10 +28,9 @@ from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.repetition import has_only_masks, require_same_sum
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.storage.homes import run_files
-from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.default_run import default_run
-from p2pnode.storage.homes.kept_models import KeptModels, ended_with, with_kept_model
+from p2pnode.storage.homes.kept_models import checked_run, with_kept_model
+from p2pnode.storage.homes.model_record import ModelRecord, best_round, ending_of, record_of
 from p2pnode.storage.homes.runs import Run, Runs
 from p2pnode.storage.start_file import StartFile, write_parts
 from p2pnode.system.files import exists
@@ -71,7 +70,7 @@ class Certified:
     @property
     def trained_on_in(self) -> int | None:
         """The step in which the sites may have sent updates from this model, or None if they have sent none."""
-        chosen, steps = best_round(run_files.about(self.files.result)), self.genesis.training.steps
+        chosen, steps = best_round(self.files), self.genesis.training.steps
         if chosen is not None and chosen < steps:
             return chosen
         return steps if self.extended or (chosen is None and self.genesis.keep_best) else None
@@ -139,7 +138,7 @@ class Certified:
 
 @dataclass(frozen=True, kw_only=True)
 class Kept(Certified):
-    """A model that the home has kept on the way. Nobody has signed it. `own` is as in `KeptModels`."""
+    """A model that the home has kept on the way. Nobody has signed it. `own` is as in `ModelRecord`."""
 
     step: int
     own: Sequence[str]
@@ -147,8 +146,14 @@ class Kept(Certified):
     option: ClassVar[str] = "--kept"
 
     @classmethod
-    def of(cls, run: Run, index: KeptModels, step: int) -> Kept:
-        files = with_kept_model(run.files, step)
+    def of(cls, run: Run, index: ModelRecord, step: int) -> Kept:
+        files = with_kept_model(run.files, index, step)
+        if index.own is None:
+            raise ConfigError(
+                f"--kept {step}: without {run.files.model_record}, it is unknown which weights must stay at this site",
+                remedy="restore that file, or start the node again, which writes it anew",
+                code="continue.personal-weights",
+            )
         went_on = run.genesis is None or step < run.genesis.training.steps
         return cls(run.number, files, Genesis.load(files.genesis), extended=went_on, step=step, own=index.own)
 
@@ -183,11 +188,12 @@ def _last_run(home: Home) -> Run | None:
 
 
 def _kept_models(home: Home) -> Iterator[Kept]:
-    """Those of the last run. A new site has none, and a damaged index vouches for nothing."""
+    """Those of the last run. A new site has none, and a damaged file vouches for nothing."""
     with suppress(ConfigError):
         if exists(home.key) and (run := _last_run(home)) is not None:
-            index = KeptModels.load(run.files)
-            yield from (Kept.of(run, index, step) for step in index.scores)
+            for step in (index := ModelRecord.load(run.files)).scores:
+                with suppress(ConfigError):
+                    yield Kept.of(run, index, step)
 
 
 def certified_models(home: Home) -> Iterator[Certified]:
@@ -214,7 +220,7 @@ def trained_start(home: Home, chosen: Choices, *, continued: bool, kept: str | N
     if kept is None:
         return _to_continue(home)
     run = _last_run(home)
-    index = KeptModels() if run is None else KeptModels.load(run.files)
+    index = ModelRecord() if run is None else ModelRecord.load(run.files)
     step = index.chosen(kept)
     assert run is not None
     if index.own:
@@ -352,6 +358,8 @@ def _require_no_other_start(chosen: Choices, option: str) -> None:
 
 
 def _to_continue(home: Home) -> Certified:
+    if (run := _last_run(home)) is not None and (ending := ending_of(run.files)) is not None and not ending.went_back:
+        _require_certified_files(run)
     if (model := next(certified_models(home), None)) is None:
         raise ConfigError(
             f"--continue: {home.path} has no certified model",
@@ -368,7 +376,7 @@ def _to_continue(home: Home) -> Certified:
             f"`p2pnode export {quoted(home.path)} FILE --run NUMBER`",
             code="continue.failed-run",
         )
-    if ended_with(model.files) is not None:
+    if (ending := ending_of(model.files)) is not None and ending.went_back:
         raise ConfigError(
             f"--continue: this site has found the certified model of run {model.number} ruined",
             remedy="give --kept best in its place",
@@ -376,6 +384,18 @@ def _to_continue(home: Home) -> Certified:
         )
     warn_of_verdicts(model.files)
     return model
+
+
+def _require_certified_files(run: Run) -> None:
+    """An earlier run's model must not take the place of one that the home has lost."""
+    if run.genesis is not None and run.genesis.ends_certified and failure_of(run.files) is None:
+        checked_run(run.files)
+        if record_of(run.files).final is not None and not exists(run.files.model_certificate):
+            raise ConfigError(
+                f"--continue: {run.files.model_certificate} is missing",
+                remedy="start the node again to write it anew, or let another member propose",
+                code="continue.model-not-certified",
+            )
 
 
 def _inherited_start(home: Home, present: Genesis, task: str) -> Path | None:

@@ -10,7 +10,7 @@ from p2pnode.cli.agreement import began_as
 from p2pnode.cli.console import print_result, print_status, warn_of_suffix
 from p2pnode.cli.failures import failure_near, failure_of, warn_of, warn_of_file, warn_of_verdicts
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
-from p2pnode.cli.kept import Kept, kept_or_own, model_for_export, note_better_kept
+from p2pnode.cli.kept import Kept, chosen_model
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
 from p2pnode.cli.rendering import results
 from p2pnode.cli.rendering.cells import few
@@ -65,13 +65,11 @@ def export(
     from p2pnode.export.set_export import export_with_set, set_of
     from p2pnode.export.trained_model import export_from_home
 
-    folder, files = out.endswith("/") or Path(out).is_dir(), _chosen_model(home, run, step)
-    chosen = kept_or_own(files, kept) if kept else model_for_export(files, has_code=task is not None)
+    folder, files = out.endswith("/") or Path(out).is_dir(), _files_of_run(home, run, step)
+    chosen = chosen_model(files, kept, has_code=task is not None)
     failed = warn_of(failure_of(chosen if kept else files))
     if not failed:
         warn_of_verdicts(chosen)
-    if chosen is files:
-        note_better_kept(files)
     if file_format == "onnx":
         from p2pnode.export.onnx_export import export_onnx
 
@@ -116,7 +114,7 @@ def export(
     print_result(result, lambda _: text, as_json=as_json)
 
 
-def _chosen_model(folder: Path, run: int | None, step: int | None) -> Home:
+def _files_of_run(folder: Path, run: int | None, step: int | None) -> Home:
     """Returns the files of the chosen run. Only `--run` chooses a run that leaves a site out."""
     from p2pnode.export.trained_model import of_one_run
 
@@ -308,8 +306,8 @@ def evaluate(
                 remedy="leave it out, or change it there",
                 code="option.set-in-home",
             )
-        chosen = kept_or_own(_chosen_model(what, run, step), kept)
-        failed = warn_of(failure_of(chosen))
+        chosen = chosen_model(files := _files_of_run(what, run, step), kept, has_code=True)
+        failed = warn_of(failure_of(chosen if kept else files))
         model = load_from_home(chosen, task, device)
     else:
         refuse_choice(what, run, step, kept)

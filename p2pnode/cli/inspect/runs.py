@@ -18,8 +18,7 @@ from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import DIED
 from p2pnode.outputs.status import ScriptStateJson
 from p2pnode.storage.homes import run_changes
-from p2pnode.storage.homes.best_round import best_round
-from p2pnode.storage.homes.kept_models import ended_with
+from p2pnode.storage.homes.model_record import KeptScore, record_of
 from p2pnode.storage.homes.run_files import about, genesis_in, network_of, step_of
 from p2pnode.storage.homes.runs import Run, Runs
 from p2pnode.system.files import exists
@@ -152,7 +151,10 @@ def _listing(home: Home) -> RunsJson:
 
 def _described(run: Run) -> RunJson:
     files, genesis, began = run.files, run.genesis, run.entry.began
-    result = about(files.result)
+    models = record_of(files, strict=False)
+    ending = models.ending
+    score = KeptScore() if ending is None else ending.score
+    is_certified = ending is None or not ending.went_back
     network = (network_of(files.model) or run.entry.network) if genesis is None else genesis.network.hex()
     record = read_record(files)
     is_lost = run.entry.overwritten and not record.has_result and record.state != "running"
@@ -170,15 +172,15 @@ def _described(run: Run) -> RunJson:
         "task": about(files.model).get("task") if genesis is None else genesis.training.task,
         "recipe": None if genesis is None else genesis.recipe.name,
         "left_out": None if genesis is None else genesis.left_out_name,
-        "step": step_of(files.checkpoint) or step_of(files.model) or 0,
+        "step": max(step_of(files.checkpoint) or 0, step_of(files.model) or 0, models.latest or 0),
         "steps": None if genesis is None else genesis.training.steps,
-        "best_round": best_round(result),
-        "skipped": _number(result.get("skipped")),
-        "accuracy": _number(result.get("accuracy")),
-        "loss": _number(result.get("loss")),
-        "certified": bool(network) and network_of(files.model_certificate) == network and ended_with(files) is None,
+        "best_round": None if ending is None else ending.best_round,
+        "skipped": _number(about(files.result).get("skipped")),
+        "accuracy": score.accuracy,
+        "loss": score.loss,
+        "certified": bool(network) and network_of(files.model_certificate) == network and is_certified,
         "earlier_ends": list(run.earlier_ends()),
-        "kept": kept_as_json(files),
+        "kept": kept_as_json(models),
         "bytes": sum(map(_size, on_disk)),
         "folder": str(run.home.path if run.at_top or run.present else run.folder),
     }

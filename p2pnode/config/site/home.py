@@ -98,6 +98,9 @@ class Home(_Folder):
     checkpoint = _RunFile("checkpoint.safetensors", "Model, optimizer and step, from which the node resumes.")
     model = _RunFile("model.safetensors", "The weights by name of a script's or a certified run, for `p2pnode export`.")
     model_certificate = _RunFile("model.safetensors.certificate", "A quorum's signatures on the final model, JSON.")
+    model_record = _RunFile(
+        "model-record.json", "The hash, round and score of each saved model, and which one the run has ended with."
+    )
     kept = _RunFile("kept", "Folder of the best and a few earlier models by name, for `p2pnode export --kept`.")
     sound_state = _RunFile("sound.state", "The model from before its weights began to grow, until the run succeeds.")
     sound_model = _RunFile("sound.safetensors", "The weights by name from before they exploded, if they did.")

@@ -116,7 +116,7 @@ class NodeConfig(Settings):
     listen: Address
     admin: Address = "127.0.0.1:0"
     allowed_hosts: list[Annotated[str, Field(pattern=r"^[^\s:/]+$")]] = Field(
-        [], description='write host names, without ports, of the admin address: ["node.example.org"]'
+        [], fail_fast=True, description='write host names, without ports, of the admin address: ["node.example.org"]'
     )
     discovery: Literal["none", "mdns"] = "none"
     relay: bool = False
@@ -127,11 +127,11 @@ class NodeConfig(Settings):
     test_table: str | None = None
     decimal: Literal["point", "comma"] | None = None
     encoding: str | None = None
-    confirm: list[str] = Field([])
+    confirm: list[str] = Field([], fail_fast=True)
     compare: bool | None = None
     own_scaling: bool = False
     task: Annotated[str, Field(pattern=r"^.+:[^:]+$")] | None = None
-    script: list[str] = Field([], description='write a list of words: ["python", "train.py"]')
+    script: list[str] = Field([], fail_fast=True, description='write a list of words: ["python", "train.py"]')
     script_dir: str | None = None
     rule: Annotated[str, Field(pattern=r"^.+\.py:[^:]+$")] | None = None
     local_batch: Annotated[int, Field(ge=1, le=2**20)] | None = None
@@ -152,8 +152,8 @@ class NodeConfig(Settings):
     epsilon_max: Annotated[float, Field(gt=0)] | None = None
     delta_max: Annotated[float, Field(gt=0, lt=1)] = 1e-5
     trust_shared_noise: bool = False
-    readable_columns: list[str] | None = None
-    table_header: list[str] = Field([])
+    readable_columns: Annotated[list[str], Field(fail_fast=True)] | None = None
+    table_header: list[str] = Field([], fail_fast=True)
     checkpoint_every: Annotated[int, Field(ge=0)] = 50
     checkpoint_every_s: Annotated[float, Field(ge=0, le=86400)] = 300.0
     rounds_bytes_max: Annotated[int, Field(ge=0)] | None = None

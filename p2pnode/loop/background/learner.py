@@ -304,6 +304,10 @@ class LoopLearner:
         reported, self.reported = self.reported, None
         return None if limit is None else reported
 
+    @property
+    def own_tensors(self) -> dict[str, list[Tensor]]:
+        return {"loop": self._kept()}
+
     def local_state(self) -> dict[str, Tensor]:
         return ({"loop": self._own} if len(self._own) else {}) | self._constants.state
 

@@ -9,9 +9,12 @@ from torch import nn
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.errors import disk_errors
 from p2pnode.node.final_weights import base_files, pretrained
 from p2pnode.node.final_weights.set_labels import set_metadata
 from p2pnode.sitedata.site import export_metadata
+from p2pnode.storage.homes.kept_models import file_digest
+from p2pnode.storage.homes.model_record import Model, ModelRecord
 from p2pnode.system.files import exists, is_file
 from p2pnode.training.parameters import weights
 
@@ -41,6 +44,10 @@ def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, co
     else:
         base.save(home.base)
     weights.write_tensors(home.model, *kept)
+    with disk_errors(home.model):
+        final = Model(digest=file_digest(home.model))
+    record = ModelRecord.load(home, strict=False).of_network(genesis.network.hex())
+    record.model_copy(update={"final": final}).save(home)
 
 
 def folder_description(module: nn.Module, start: Path, compact: Mapping[str, str]) -> pretrained.Description | None:

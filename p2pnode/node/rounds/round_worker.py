@@ -388,6 +388,10 @@ class RoundWorker(Worker):
             self._note_evaluation(step, score.as_evaluation())
             self._keeper.note(step, score)
 
+    def _score_earlier(self, steps: int) -> Score | None:
+        with self._phases.during("evaluation"):
+            return self._examiner.score(steps, common=False)
+
     def _evaluate_final(self) -> Evaluation | None:
         scores = self.scores
         try:

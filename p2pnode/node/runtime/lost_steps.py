@@ -164,6 +164,11 @@ class WorkRecord:
         found = found.replace(AGAINST_DIVERGENCE, self.first_remedy + AGAINST_DIVERGENCE)
         return found if self.salvaged is None else f"{found}. {self.salvaged}"
 
+    @property
+    def has_diverged(self) -> bool:
+        """Whether the run has failed because of its model, which is then of no use."""
+        return AGAINST_DIVERGENCE in (self._failure() or "")
+
     def _failure(self) -> str | None:
         steps = self._next_step - self._first_step
         lost, owed = (self.discarded, self.taken) if self._vouched else (self.skipped + self.discarded, steps)

@@ -45,6 +45,8 @@ from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
+from p2pnode.storage.homes.model_record import Ending, KeptScore
+from p2pnode.system.json_text import finite
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
 from p2pnode.training.rehearsal import require_no_memory
@@ -239,8 +241,18 @@ class Worker(ABC):
 
     def _keep(self, steps: int, score: Score | None, networks_best: int | None = None) -> None:
         """Keeps the learner's present model in the home; see `Keeper.keep`."""
+        if score is not None and steps < self._steps:
+            self._rescore(score.samples)
         with self._phases.during("journal"):
             self._keeper.keep(steps, score, networks_best)
+
+    def _rescore(self, samples: int | None) -> dict[int, Score]:
+        """Makes the scores of the kept models comparable with one on so many samples; see `Keeper.rescore`."""
+        return self._keeper.rescore(samples, lambda: self.exchanged_model, self._score_earlier)
+
+    @abstractmethod
+    def _score_earlier(self, steps: int) -> Score | None:
+        """Scores the learner's model as on the way, while that is the earlier model after so many steps."""
 
     def _end_step(self, steps: int) -> None:
         if self._recipe.consensus is None:
@@ -293,7 +305,7 @@ class Worker(ABC):
         self._point_to_members()
         self._judge_growth()
         self._keep_final()
-        self._point_to_kept_model()
+        self._conclude(evaluation, self._point_to_kept_model())
         for verdict in self.verdicts:
             self._log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
 
@@ -310,15 +322,34 @@ class Worker(ABC):
     def _keep_final(self) -> None:
         """Lets the final model compete with the kept ones. After a choice of an earlier one, it is there."""
         scores, final = self.scores, self._own_scores_at_end[1]
-        if self.model_step == self._steps and self._ends_with_last and final is not None and self._keeper.index.scores:
+        if self.model_step == self._steps and self._ends_with_last and final is not None and self._keeper.record.scores:
             self._keep(self._steps, final, None if scores is None else scores.best_round)
 
-    def _point_to_kept_model(self) -> None:
-        """Adds the commands that go back to the best kept model to a failure, or to the verdict on a worse model."""
-        index, work = self._keeper.index, self.work
+    def _conclude(self, seen: Evaluation | None, better: int | None) -> None:
+        """Records the model with which the run ends, which has this score. A kept model may be `better`."""
+        if self._stopped():  # The next start judges the model again.
+            return
+        best = None if self.scores is None else self.scores.summary["best"]
+        chosen = self.kept_step if best is None else best["round"]
+        score = KeptScore()
+        if seen is not None:
+            score = KeptScore(loss=finite(seen.loss), accuracy=finite(seen.accuracy), samples=seen.samples)
+        is_ruined = self.kept_step is None and self.work.has_diverged
+        ending = Ending(
+            round=self.model_step if chosen is None else chosen,
+            score=score,
+            is_chosen=chosen is not None,
+            is_ruined=is_ruined,
+            kept=better if is_ruined else self.kept_step,
+        )
+        self._keeper.conclude(ending)
+
+    def _point_to_kept_model(self) -> int | None:
+        """Names the best kept model in a failure or a verdict, and returns its step, if it beats the first and last."""
+        index, work = self._keeper.record, self.work
         best, (record, final) = index.best, self._own_scores_at_end
         if best is None or any(one and one.loss <= (index.scores[best].loss or 0) for one in (record.initial, final)):
-            return
+            return None
         home, unit = shlex.quote(str(self._home)), "step" if self._recipe.consensus is None else "round"
         text = (
             f"The home has kept the model of {unit} {best} ({index.scores[best]}): `p2pnode export {home} FILE --kept "
@@ -326,6 +357,7 @@ class Worker(ABC):
         )
         work.salvaged = ". ".join(filter(None, (work.salvaged, text)))
         self.verdicts = [verdict.with_way_back(text) for verdict in self.verdicts]
+        return best
 
     def _judge_growth(self) -> None:
         """Fails the run or adds a verdict if the weights have exploded, and then keeps the last sound model."""

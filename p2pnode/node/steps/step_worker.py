@@ -20,18 +20,18 @@ from p2pnode.defence.stages.accounts import Lowered
 from p2pnode.defence.stages.judge_state import without_judge
 from p2pnode.errors import Interrupted
 from p2pnode.node.events import Compute, PrefetchGradient
-from p2pnode.node.final_weights.keeping import as_score
+from p2pnode.node.final_weights.keeping import as_score, own_statistics
 from p2pnode.node.rounds.certified.closing import SAVED_PARTS, ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.rounds.scores.best import put_model
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.rounds.scores.scoreboard import Terms
-from p2pnode.node.rounds.scores.verdicts import went_back
+from p2pnode.node.rounds.scores.verdicts import wants_back, went_back
 from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.node.runtime.worker import OnStep, Step, Worker, WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
 from p2pnode.node.steps.own_scores import OwnScores, own_verdicts, score_of, scores_of_script
-from p2pnode.node.steps.way_back import WayBack, own_statistics
 from p2pnode.protocols.effects import Aggregate, Gathered
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.steps.effects import (
@@ -123,10 +123,9 @@ class ComputeWorker(Worker):
         self._own_scores: OwnScores | None = None
         every = self._evaluate_every
         can_score = isinstance(trainer, Trainer) or (examiner is not None and examiner.measures)
-        if every and can_score and not self._lacks_test_data:
+        if (every or self._keeper.record.scores) and can_score and not self._lacks_test_data:
             self._own_scores = OwnScores(self._measure, checkpoint)
         self._script_every = interval_of_script(self._steps, recipe.local_steps, every) if trainer.scripted else 0
-        self._way_back = WayBack(member.home, genesis.first_network, trainer)
         self._untrained_steps = 0
         self._check_due = f > 0 and genesis.training.has_coded_model and trainer.private is None
         if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
@@ -316,33 +315,56 @@ class ComputeWorker(Worker):
             if not self._stopped():
                 self._keep(steps, score)
 
-    def _keep(self, steps: int, score: Score | None, networks_best: int | None = None) -> None:
-        super()._keep(steps, score)
-        if self._keeper.index.best == steps < self._steps:
-            with self._phases.during("journal"):
-                self._way_back.save(steps, self.exchanged_model)
+    def _score_earlier(self, steps: int) -> Score | None:
+        if self._examiner is None:
+            return None if (seen := self._measure()) is None else score_of(seen)
+        with self._phases.during("evaluation"):
+            return self._examiner.score(steps, common=False)
+
+    def _rescore(self, samples: int | None) -> dict[int, Score]:
+        scores = super()._rescore(samples)
+        for steps, score in scores.items():
+            if self._own_scores is not None and steps < self._steps:
+                self._own_scores.add(steps, score)
+        return scores
 
     def _evaluate_final(self) -> Evaluation | None:
-        """Scores the last model. If that is ruined, the site goes back to its best one, and scores that."""
-        seen, (record, last) = self._score_final(), self._own_scores_at_end
-        if last is None or self.model_step < self._steps or self._stopped():
+        """Scores the last model. If that is ruined, the site goes back to its best one, and scores that.
+
+        These nodes have no common model to vote on, so each decides by its own scores, as a site of `consensus` votes.
+        """
+        seen, last = self._score_final(), self._own_scores_at_end[1]
+        if self._own_scores is None or self.model_step < self._steps or self._stopped():
             return seen
-        state = self._way_back.choice(self._keeper.index, last, record.initial)
-        if state is not None and self.final is not None and self.trainer.norm_layers:
+        with suppress(Interrupted):
+            if self._rescore(None if last is None else last.samples):
+                seen, last = self._score_final(), self._own_scores_at_end[1]
+        step = self._way_back()
+        if step is not None and self.final is not None and self.trainer.norm_layers:
             # The kept models have this site's own statistics, so the pooled ones must not count against the last.
             with own_statistics(self.trainer, self.exchanged_model):
                 self._score_final()
-            own, seen = self._own_scores_at_end[1], self._score_final()
-            state = None if own is None else self._way_back.choice(self._keeper.index, own, record.initial)
-        if state is None:
+            step, seen = self._way_back(), self._score_final()
+        if last is None or step is None or self._stopped():
             return seen
         self._keep(self._steps, last)
-        self.stepper.adopt(torch.from_numpy(self._way_back.take(state)))
-        self.kept_step = state.step
+        if (state := self._keeper.read(step)) is None:
+            return seen
+        put_model(self.trainer, *state)  # The run's checkpoint keeps the last model.
+        self.stepper.adopt(torch.from_numpy(state[0]))
+        self.kept_step = step
         self.work.judge_round(self._steps, updates=1, counted=1)  # A later divergence has not ruined this model.
-        seen, best = self._score_final(), as_score(self._keeper.index.scores[state.step])
-        self.verdicts = [went_back(last, best, state.step, self._steps), *self.verdicts]
+        seen, best = self._score_final(), as_score(self._keeper.record.scores[step])
+        self.verdicts = [went_back(last, best, step, self._steps), *self.verdicts]
         return seen
+
+    def _way_back(self) -> int | None:
+        """Returns the step of the kept model to go back to, or None if the model that was scored last stays."""
+        kept, (record, last) = self._keeper.record, self._own_scores_at_end
+        if kept.best is None or kept.best == self._steps or last is None:
+            return None
+        best = as_score(kept.scores[kept.best])
+        return kept.best if best.samples == last.samples and wants_back(last, best, record.initial) else None
 
     def _score_final(self) -> Evaluation | None:
         seen = super()._evaluate_final()

@@ -17,6 +17,8 @@ from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.storage.homes.home_files import copy, move, remove, same, set_aside, write
+from p2pnode.storage.homes.kept_models import model_file
+from p2pnode.storage.homes.model_record import ending_of
 from p2pnode.storage.homes.run_files import NAMES, files_in, genesis_in, network_of, step_of
 from p2pnode.storage.homes.run_index import Entry, Index
 from p2pnode.storage.homes.runs import Run, Runs
@@ -347,7 +349,9 @@ def _keep_end(run: Run, genesis: Genesis) -> None:
     """
     home, steps, network = run.home, genesis.training.steps, genesis.network.hex()
     end = Home(run.folder / f"step-{steps}-{network[:8]}")
-    names = [NAMES.data, NAMES.cohort, NAMES.fit]
+    names = [NAMES.data, NAMES.cohort, NAMES.fit, NAMES.model_record]
+    if (ending := ending_of(home)) is not None and ending.kept is not None:
+        names += [model_file(NAMES, ending.kept)]
     if network_of(home.model) == network:
         names += [NAMES.model, NAMES.description, NAMES.base]
     if network_of(home.model_certificate) == network:

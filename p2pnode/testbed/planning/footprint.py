@@ -14,7 +14,7 @@ from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.transfers.retention import MASKED_ROUNDS_MIN, Retention
 from p2pnode.storage.cold_vectors import COLD_BYTES_MIN
-from p2pnode.storage.homes.kept_models import KEPT_MAX
+from p2pnode.storage.homes.model_record import KEPT_MAX
 from p2pnode.storage.round_log import LARGE_BYTES
 from p2pnode.testbed.planning.cost_model import CHAIN_VECTORS
 from p2pnode.testbed.planning.masks import fetched_bytes, opening_bytes

@@ -10,7 +10,7 @@ from torch import nn
 
 from p2pnode.errors import RunFailed
 from p2pnode.loop.evaluation import measure
-from p2pnode.storage.homes.kept_models import KeptModels
+from p2pnode.storage.homes.model_record import ModelRecord
 from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, results, started, vector, warnings_of
 from tests.raising import raises
 
@@ -210,7 +210,7 @@ def test_loss_that_is_not_finite_in_later_rounds_is_named_once_and_is_never_the_
     network = Loop(model).run(home, evaluate=lambda module: {"loss": error(module)["loss"] * next(spoiled, 1)})
     assert network.result.failure is None
     assert [code for code in codes_of(home) if "finite" in code] == ["attach.loss-not-finite"]
-    assert KeptModels.load(home).best > 10
+    assert ModelRecord.load(home).best > 10
 
 
 def test_with_overlap_a_score_is_due_only_while_it_can_travel_and_a_late_one_is_named(tmp_path):

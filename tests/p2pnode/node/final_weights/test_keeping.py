@@ -14,7 +14,7 @@ import p2pnode
 from p2pnode.config.scoring import default_interval, interval_of_script
 from p2pnode.monitoring.log import read_log
 from p2pnode.node.rounds.certified import final_model
-from p2pnode.storage.homes.kept_models import KEPT_MAX, KeptModels, KeptScore, index_file
+from p2pnode.storage.homes.model_record import KEPT_MAX, KeptScore, Model, ModelRecord
 from tests.loops import Loop, a_model, homes_for
 from tests.quotations import assert_quoted
 
@@ -66,7 +66,7 @@ def test_interval_of_the_scores_does_not_grow_with_the_run(steps):
 @pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
 def test_verdict_names_the_command_that_exports_the_best_model(tmp_path, call, recipe):
     home, network = going_bad(tmp_path, recipe, rounds=36)
-    [verdict], index = network.result.verdicts, KeptModels.load(home)
+    [verdict], index = network.result.verdicts, ModelRecord.load(home)
     assert (f"p2pnode export {home.path} FILE --kept best" if recipe == "consensus" else "--kept 36") in verdict.text
     assert 20 <= index.best <= 30
     assert {file.stem for file in home.kept.glob("*.safetensors")} == set(map(str, index.scores))
@@ -80,7 +80,9 @@ def test_verdict_names_the_command_that_exports_the_best_model(tmp_path, call, r
         assert (default, "--kept 36` writes the last" in told) == (best, True)
     [run] = json.loads(call("runs", home.path, "--json")[1])["runs"]
     assert [one["step"] for one in run["kept"] if one["best"]] == [index.best]
-    KeptModels(scores={step: KeptScore(loss=abs(step - 3), accuracy=1) for step in (2, 3, 5)}).save(home)
+    shutil.rmtree(home.kept)
+    kept = {step: Model(digest="0", score=KeptScore(loss=abs(step - 3), accuracy=1)) for step in (2, 3, 5)}
+    ModelRecord(kept=kept).save(home)
     assert_quoted("docs/operate/recover.md", "run 1 has", call("runs", home.path)[1])
 
 
@@ -88,7 +90,7 @@ def test_verdict_names_the_command_that_exports_the_best_model(tmp_path, call, r
 @pytest.mark.parametrize("certify", [False, True])
 def test_script_of_trimmed_ends_with_its_best_model_in_place_of_a_ruined_one(tmp_path, call, certify):
     home, network = going_bad(tmp_path, "trimmed", rounds=36, certify=certify, loop=(loop := Loop(a_model())))
-    index, result = KeptModels.load(home), network.result
+    index, result = ModelRecord.load(home), network.result
     assert (result.kept_step, [one.kind for one in result.verdicts]) == (index.best, ["rolled back"])
     assert (bool(result.certified), result.failure) == (False, None)
     losses = [result.loss, loss_of(loop.model), exported_loss(call, home)[0]]
@@ -103,7 +105,7 @@ def test_statistics_that_do_not_fit_the_site_are_no_reason_to_give_the_certifica
     home, network = going_bad(tmp_path, "trimmed", rounds=12, certify=True, loop=loop)
     assert (network.result.certified, network.result.kept_step) == (True, None)
     assert loss_of(loop.model.eval()) == pytest.approx(network.result.loss)
-    assert network.result.loss > 2 * KeptModels.load(home).scores[10].loss
+    assert network.result.loss > 2 * ModelRecord.load(home).scores[10].loss
 
 
 @long
@@ -118,7 +120,7 @@ def test_fit_returns_its_best_model_with_the_personal_layer_of_that_step_after_a
     fitted = p2pnode.fit(
         model, rows, mse_loss, home.path, test=rows, metric=lambda *_: 0.0, optimizer=optimizer, personal="2"
     )
-    best = KeptModels.load(home).scores[fitted.result.kept_step].loss
+    best = ModelRecord.load(home).scores[fitted.result.kept_step].loss
     assert [fitted.loss, loss_of(model), exported_loss(call, home)[0]] == pytest.approx([best] * 3, rel=1e-4)
 
 
@@ -126,7 +128,7 @@ def test_fit_returns_its_best_model_with_the_personal_layer_of_that_step_after_a
 @pytest.mark.parametrize(("recipe", "keep_best"), [("consensus", True), ("consensus", False), ("trimmed", False)])
 def test_stopped_script_exports_without_its_code(tmp_path, call, recipe, keep_best):
     home, _ = going_bad(tmp_path, recipe, stops=True, keep_best=keep_best)
-    index, (loss, told) = KeptModels.load(home), exported_loss(call, home)
+    index, (loss, told) = ModelRecord.load(home), exported_loss(call, home)
     assert loss == pytest.approx(index.scores[index.best if keep_best else index.latest].loss, rel=1e-4)
     assert ("is the best" if keep_best else "add --kept best") in told
 
@@ -134,7 +136,7 @@ def test_stopped_script_exports_without_its_code(tmp_path, call, recipe, keep_be
 @long
 @pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
 def test_final_model_of_a_sound_run_is_its_best(tmp_path, recipe):
-    assert KeptModels.load(going_bad(tmp_path, recipe, rounds=6)[0]).best == 6
+    assert ModelRecord.load(going_bad(tmp_path, recipe, rounds=6)[0]).best == 6
 
 
 @long
@@ -145,29 +147,29 @@ def test_score_that_a_script_hands_in_belongs_to_its_kept_model(tmp_path, call):
             if network.score_due:
                 network.score(**evaluate(loop.model))
             loop.train()
-    assert exported_loss(call, home, "--kept", "best")[0] == pytest.approx(KeptModels.load(home).scores[4].loss)
+    assert exported_loss(call, home, "--kept", "best")[0] == pytest.approx(ModelRecord.load(home).scores[4].loss)
 
 
 @long
 def test_site_without_scores_seldom_writes_a_model(tmp_path):
     [home] = homes_for(model := a_model(), tmp_path, rounds=210, local_steps=1, scoring={"score_every": 5})
     Loop(model).run(home)
-    assert [*KeptModels.load(home).scores] == [100, 200]
+    assert [*ModelRecord.load(home).scores] == [100, 200]
 
 
 @long
 def test_full_disk_costs_the_kept_models_and_not_the_run(tmp_path, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100))
     home, network = going_bad(tmp_path, "consensus", rounds=12)
-    assert (network.result.certified, KeptModels.load(home).scores) == (True, {})
+    assert (network.result.certified, ModelRecord.load(home).scores) == (True, {})
     assert [line["event"] for line in map(json.loads, read_log(home.log))].count("model not kept") == 1
 
 
 @long
-def test_damaged_index_loses_no_model(tmp_path, call):
+def test_damaged_record_loses_no_model(tmp_path, call):
     home, _ = going_bad(tmp_path, "consensus", stops=True, rounds=11)
-    index_file(home).write_text("{")
+    home.model_record.write_text("{")
     code, _, err = call("export", home.path, tmp_path / "out", "--kept", "4")
-    assert (code, "whole models" in " ".join(err.split())) == (2, True)
+    assert (code, "The models then stay" in " ".join(err.split())) == (2, True)
     Loop(a_model()).run(home, evaluate=evaluate)
-    assert 4 in KeptModels.load(home).scores
+    assert ModelRecord.load(home).scores[4].loss is not None

@@ -3,7 +3,7 @@
 import pytest
 import uvloop
 
-from p2pnode.node.steps.way_back import WayBack
+from p2pnode.node.final_weights.keeping import Keeper
 from p2pnode.training.trainer import Trainer
 from tests.loopback import found_network
 from tests.running_nodes import run_homes
@@ -22,7 +22,7 @@ def test_bad_final_model_gets_its_verdict_also_after_a_restart(tmp_path, monkeyp
 
     monkeypatch.setattr(Trainer, "step", step)
     if kinds != ["rolled back"]:
-        monkeypatch.setattr(WayBack, "save", lambda *_: None)  # as on a full disk
+        monkeypatch.setattr(Keeper, "keep", lambda *_: None)  # as on a full disk
     _, homes = found_network(tmp_path, 1, steps=3, recipe={"local_steps": 30}, evaluate_every=2, evaluate_samples=100)
     for _ in range(2):
         (result,) = uvloop.run(run_homes(homes))
