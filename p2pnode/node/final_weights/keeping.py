@@ -100,16 +100,11 @@ class Keeper:
             with self._writing(step):
                 record.with_model(step, Model(digest=model.digest, score=as_kept(score))).save(self._home)
 
-    def rescore(
-        self, samples: int | None, present: Callable[[], Vector], measure: Callable[[int], Score | None]
-    ) -> dict[int, Score]:
+    def rescore(self, samples: int | None, measure: Callable[[int], Score | None]) -> dict[int, Score]:
         """Scores the models that the record lacks or has scored on other `samples`, and returns these scores by step.
 
-        Only a restart brings other samples or other files, so a second call does nothing.
-
-        Args:
-            present: Returns the learner's θ, which it has again afterwards.
-            measure: Scores the learner's model, which is that of the given step.
+        Only a restart brings other samples or other files, so a second call does nothing. `measure` scores the learner's
+        model, which is then that of the given step.
         """
         if self._has_rescored:
             return {}
@@ -119,7 +114,7 @@ class Keeper:
                 with self._writing(step):
                     if (model := self._checked(record, step)) is None or (state := self.read(step)) is None:
                         continue
-                    with own_statistics(learner, now := present().copy()), loaded_model(learner, *state, now):
+                    with own_statistics(learner, now := learner.vector.numpy()), loaded_model(learner, *state, now):
                         score = measure(step)
                     if score is not None:
                         scores[step] = score

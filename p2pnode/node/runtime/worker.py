@@ -4,6 +4,7 @@ import math
 import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
@@ -12,6 +13,7 @@ import numpy as np
 from p2pnode.arrays.vectors import Vector, digest_of_parts
 from p2pnode.config.scoring import own_interval
 from p2pnode.defence.stages.accounts import Lowered
+from p2pnode.errors import Interrupted
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import code_of
 from p2pnode.monitoring.members.account import AccountTerms, account_of
@@ -248,7 +250,7 @@ class Worker(ABC):
 
     def _rescore(self, samples: int | None) -> dict[int, Score]:
         """Makes the scores of the kept models comparable with one on so many samples; see `Keeper.rescore`."""
-        return self._keeper.rescore(samples, lambda: self.exchanged_model, self._score_earlier)
+        return self._keeper.rescore(samples, self._score_earlier)
 
     @abstractmethod
     def _score_earlier(self, steps: int) -> Score | None:
@@ -322,6 +324,9 @@ class Worker(ABC):
     def _keep_final(self) -> None:
         """Lets the final model compete with the kept ones. After a choice of an earlier one, it is there."""
         scores, final = self.scores, self._own_scores_at_end[1]
+        if final is not None and not self._stopped():
+            with suppress(Interrupted):
+                self._rescore(final.samples)
         if self.model_step == self._steps and self._ends_with_last and final is not None and self._keeper.record.scores:
             self._keep(self._steps, final, None if scores is None else scores.best_round)
 
