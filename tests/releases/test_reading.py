@@ -9,7 +9,11 @@ import pandas as pd
 import pytest
 from safetensors.numpy import load_file
 
+from p2pnode.config.site.home import Home
 from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
+from p2pnode.storage.homes.kept_models import checked_run
+from p2pnode.storage.homes.model_record import record_of
+from tests.raising import raises
 
 pytestmark = pytest.mark.long
 
@@ -117,3 +121,18 @@ def test_study_has_the_estimates_of_its_release_and_its_export_predicts(archive,
     output("verify-model", model, "--genesis", home / "genesis.json")
     predicted = pd.read_csv(io.StringIO(output("predict", model, home / "table/a.csv")))
     assert len(predicted) == len(pd.read_csv(home / "table/a.csv"))
+
+
+@pytest.mark.parametrize("release", ["485df072"])
+def test_earlier_index_and_result_give_the_record_of_the_models(archive, output, tmp_path):
+    home = Home(archive / "rolled" / "a")
+    index, result = (json.loads(file.read_text()) for file in (home.kept / "index.json", home.result))
+    record = record_of(home)
+    assert record.model_dump(mode="json")["kept"] == {
+        step: {"digest": None, "score": score} for step, score in index["scores"].items()
+    }
+    assert (record.ending.best_round, record.ending.score.loss) == (result["scores"]["best"]["round"], result["loss"])
+    output("export", home.path, tmp_path / "best.safetensors", "--kept", "best")
+    home.model.unlink()
+    with raises("home.model-damaged"):
+        checked_run(home)

@@ -324,7 +324,7 @@ class ComputeWorker(Worker):
     def _rescore(self, samples: int | None) -> dict[int, Score]:
         scores = super()._rescore(samples)
         for steps, score in scores.items():
-            if self._own_scores is not None and steps < self._steps:
+            if self._own_scores is not None:
                 self._own_scores.add(steps, score)
         return scores
 

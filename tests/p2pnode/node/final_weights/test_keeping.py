@@ -173,3 +173,13 @@ def test_damaged_record_loses_no_model(tmp_path, call):
     assert (code, "The models then stay" in " ".join(err.split())) == (2, True)
     Loop(a_model()).run(home, evaluate=evaluate)
     assert ModelRecord.load(home).scores[4].loss is not None
+
+
+@long
+def test_last_model_of_a_site_that_went_back_needs_no_kept_file(tmp_path, call):
+    home, network = going_bad(tmp_path, "trimmed", rounds=36)
+    record = ModelRecord.load(home)
+    record.model_copy(update={"kept": {step: one for step, one in record.kept.items() if step != 36}}).save(home)
+    (home.kept / "36.safetensors").unlink()
+    (code := tmp_path / "code.py").write_text("from tests.loops import a_model")
+    assert exported_loss(call, home, "--kept", "36", "--task", f"{code}:a_model")[0] > 2 * network.result.loss
