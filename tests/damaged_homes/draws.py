@@ -77,8 +77,8 @@ SETTINGS = {
 }
 
 LEFT_ALONE = """
-    name listen admin allowed_hosts discovery relay relay_certificate relay_key start_wait_s shutdown_grace_s handshake_s
-    reconnect_s ban_s score_half_life_s control_backlog_bytes_max vector_backlog_bytes_max
+    name listen admin allowed_hosts discovery relay relay_certificate relay_key start_wait_s shutdown_grace_s
+    handshake_s reconnect_s ban_s score_half_life_s control_backlog_bytes_max vector_backlog_bytes_max
     data_dir table test_table decimal encoding confirm own_scaling cell_patients_min readable_columns table_header
     task script script_dir rule refuse_matrices delta_max trust_shared_noise
 """

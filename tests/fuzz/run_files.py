@@ -55,7 +55,7 @@ def read_kept(path):
     (home := Home(path.parent)).kept.mkdir(exist_ok=True)
     (home.kept / "index.json").write_bytes(path.read_bytes())
     ModelRecord.load(home).with_model(5, Model(score=KeptScore(loss=1.0))).thinned(None).described(5)
-    ModelRecord.load(_home_with(path, home.model_record.name))
+    ModelRecord.load(_home_with(path, home.model_record.name), strict=False)
 
 
 def read_last_status(path):

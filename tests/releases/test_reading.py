@@ -125,7 +125,7 @@ def test_study_has_the_estimates_of_its_release_and_its_export_predicts(archive,
 
 @pytest.mark.parametrize("release", ["485df072"])
 def test_earlier_index_and_result_give_the_record_of_the_models(archive, output, tmp_path):
-    home = Home(archive / "rolled" / "a")
+    home = Home(shutil.copytree(archive / "rolled" / "a", tmp_path / "a"))
     index, result = (json.loads(file.read_text()) for file in (home.kept / "index.json", home.result))
     record = record_of(home)
     assert record.model_dump(mode="json")["kept"] == {

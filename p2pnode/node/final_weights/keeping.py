@@ -103,8 +103,8 @@ class Keeper:
     def rescore(self, samples: int | None, measure: Callable[[int], Score | None]) -> dict[int, Score]:
         """Scores the models that the record lacks or has scored on other `samples`, and returns these scores by step.
 
-        Only a restart brings other samples or other files, so a second call does nothing. `measure` scores the learner's
-        model, which is then that of the given step.
+        Only a restart brings other samples or other files, so a second call does nothing. `measure` scores the
+        learner's model, which is then that of the given step.
         """
         if self._has_rescored:
             return {}

@@ -155,6 +155,11 @@ def normed():
     return Net(nn.BatchNorm1d(4))
 
 
+def as_if_unfinished(home):
+    for file in home.model, home.model_record, home.result:
+        file.unlink()
+
+
 def fitted(folder, make, name, personal=None):
     """Returns a home that `fit` has trained, and the model."""
     training = {"task": name, "lr": 0.01}
@@ -178,7 +183,7 @@ def test_model_alone_exports_the_trained_weights(call, tmp_path, make, name, per
     torch.testing.assert_close(load_file(out), dict(model.state_dict()), rtol=0, atol=0)
     assert "no data" in call(*command, "--format=onnx")[2]
 
-    home.model.unlink()  # An unfinished run has only a checkpoint.
+    as_if_unfinished(home)
     out.unlink()
     code, _, error = call(*command)
     if make is Net and personal is None:
@@ -193,7 +198,7 @@ def test_model_alone_exports_the_trained_weights(call, tmp_path, make, name, per
 def test_model_alone_exports_the_checkpoint_of_a_script(call, tmp_path, recipe):
     [home], loop = homes_for(model := a_model(), tmp_path, name=recipe), Loop(model)
     loop.run(home)
-    home.model.unlink()
+    as_if_unfinished(home)
     code, _, error = call("export", home.path, out := tmp_path / "out.safetensors", "--task", "tests.loops:a_model")
     assert code == 0, error
     torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), rtol=0, atol=0)

@@ -1,6 +1,7 @@
 """`node.toml`: only name and listen are required, and a mistake is a ConfigError with a remedy."""
 
 import pytest
+from pydantic import ValidationError
 
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
@@ -88,3 +89,12 @@ def test_all_wait_when_a_run_begins_and_slow_loaders_after_a_restart_unless_the_
     assert waits() == [900, 0, 900, 900]
     assert waits(start_wait_s=0) == [0] * 4
     assert waits(start_wait_s=30) == [30] * 4
+
+
+@pytest.mark.parametrize(
+    "name", [name for name, one in NodeConfig.model_fields.items() if "list[" in str(one.annotation)]
+)
+def test_check_of_a_list_ends_at_its_first_wrong_item(name):
+    with pytest.raises(ValidationError) as refused:
+        NodeConfig.model_validate({"name": "a", "listen": "0.0.0.0:7000", name: [1] * 100})
+    assert refused.value.error_count() == 1

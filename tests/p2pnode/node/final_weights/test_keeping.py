@@ -183,3 +183,11 @@ def test_last_model_of_a_site_that_went_back_needs_no_kept_file(tmp_path, call):
     (home.kept / "36.safetensors").unlink()
     (code := tmp_path / "code.py").write_text("from tests.loops import a_model")
     assert exported_loss(call, home, "--kept", "36", "--task", f"{code}:a_model")[0] > 2 * network.result.loss
+
+
+@long
+def test_script_goes_back_to_the_running_statistics_of_its_kept_file_too(tmp_path):
+    loop = Loop(torch.nn.Sequential(torch.nn.BatchNorm1d(4), a_model()))
+    home, network = going_bad(tmp_path, "trimmed", rounds=36, loop=loop)
+    kept = load_file(home.kept / f"{network.result.kept_step}.safetensors")
+    torch.testing.assert_close(loop.model.state_dict(), kept, atol=0, rtol=0)
