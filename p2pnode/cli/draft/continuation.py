@@ -25,12 +25,13 @@ from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
+from p2pnode.node.endings.record import read_record
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.repetition import has_only_masks, require_same_sum
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.storage.homes.default_run import default_run
-from p2pnode.storage.homes.kept_models import checked_run, with_kept_model
-from p2pnode.storage.homes.model_record import ModelRecord, best_round, ending_of, record_of
+from p2pnode.storage.homes.kept_models import with_kept_model
+from p2pnode.storage.homes.model_record import ModelRecord, best_round, ending_of
 from p2pnode.storage.homes.runs import Run, Runs
 from p2pnode.storage.start_file import StartFile, write_parts
 from p2pnode.system.files import exists
@@ -358,8 +359,7 @@ def _require_no_other_start(chosen: Choices, option: str) -> None:
 
 
 def _to_continue(home: Home) -> Certified:
-    if (run := _last_run(home)) is not None and (ending := ending_of(run.files)) is not None and not ending.went_back:
-        _require_certified_files(run)
+    _require_certified_files(_last_run(home))
     if (model := next(certified_models(home), None)) is None:
         raise ConfigError(
             f"--continue: {home.path} has no certified model",
@@ -386,16 +386,16 @@ def _to_continue(home: Home) -> Certified:
     return model
 
 
-def _require_certified_files(run: Run) -> None:
+def _require_certified_files(run: Run | None) -> None:
     """An earlier run's model must not take the place of one that the home has lost."""
-    if run.genesis is not None and run.genesis.ends_certified and failure_of(run.files) is None:
-        checked_run(run.files)
-        if record_of(run.files).final is not None and not exists(run.files.model_certificate):
-            raise ConfigError(
-                f"--continue: {run.files.model_certificate} is missing",
-                remedy="start the node again to write it anew, or let another member propose",
-                code="continue.model-not-certified",
-            )
+    if run and run.genesis and run.genesis.ends_certified and read_record(run.files).state == "finished":
+        for file in run.files.model, run.files.model_certificate:
+            if not exists(file):
+                raise ConfigError(
+                    f"--continue: {file} is missing",
+                    remedy="start the node again to write it anew, or let another member propose",
+                    code="continue.model-not-certified",
+                )
 
 
 def _inherited_start(home: Home, present: Genesis, task: str) -> Path | None:

@@ -1,4 +1,3 @@
-import json
 import os
 import shutil
 import subprocess
@@ -18,6 +17,7 @@ from p2pnode.node.endings.record import write_record
 from p2pnode.node.repetition import repeated_sum
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.storage.homes.kept_models import model_file
+from p2pnode.storage.homes.model_record import Ending, ModelRecord
 from p2pnode.storage.homes.run_changes import replace_genesis
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.training.parameters import weights
@@ -146,6 +146,8 @@ def test_owner_learns_whether_the_start_is_its_own_model(tables, propose, call, 
     shutil.copy(tmp_path / "m", a.model)
     assert "let another member propose" in rejected("next", "propose", a.path, "--continue")
     a.model_certificate.unlink()
+    assert "certificate is missing" in rejected("next", "propose", a.path, "--continue")
+    a.result.unlink()
     assert "has no certified model" in rejected("next", "propose", a.path, "--continue")
 
 
@@ -242,9 +244,7 @@ def test_masked_run_repeats_the_sum_if_the_earlier_one_trained_on_from_its_start
     assert call("init", "net", *places("abc"), *files, *options)[0] == 0
     train(homes := homes_in(tmp_path / "net", "abc"))
     for home in homes:
-        result = json.loads(home.result.read_bytes())
-        result["scores"]["best"]["round"] = best
-        home.result.write_text(json.dumps(result), encoding="utf-8")
+        ModelRecord.load(home).model_copy(update={"ending": Ending(round=best, is_chosen=True)}).save(home)
     terms = propose(homes[0], "--continue")
     assert codes(homes[1], terms) == ["start.certified"]
     assert [repeated_sum(Runs(home), terms.draft, ()) for home in homes[:2]] == [[*"abc"] if waits else None] * 2
