@@ -410,7 +410,8 @@ def _write_folder(
     file = out / ("adapter_model.safetensors" if description.is_adapter else "model.safetensors")
     for path in (file, *(out / f"{name}.json" for name in description.configs)):
         require_replaceable(path, lambda _: is_export(file))
-    pretrained.write_folder(out, with_changed(description, tensors, start), tensors, for_folder(tensors, metadata))
+    description = with_changed(description, tensors, start, metadata.get(weights.PERSONAL))
+    pretrained.write_folder(out, description, tensors, for_folder(tensors, metadata))
 
 
 def _checkpoint(home: Home, genesis: Genesis) -> Checkpoint:

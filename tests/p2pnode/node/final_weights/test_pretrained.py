@@ -9,6 +9,8 @@ from p2pnode import attach, fit
 from p2pnode.config.genesis import Genesis
 from p2pnode.export.trained_model import export_from_home
 from p2pnode.extensions.user_code import import_object
+from p2pnode.node.final_weights.changed_weights import with_changed
+from p2pnode.node.final_weights.pretrained import Description
 from p2pnode.node.final_weights.saving import save_final
 from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
 from p2pnode.node.runtime.task_setup import describe_task, load_start
@@ -99,6 +101,15 @@ def test_personal_classifier_under_peft_has_each_sites_labels_and_a_certified_fo
     assert "certificate" in export_from_home(homes[1], folder, folder=True)
     loaded = peft.AutoPeftModelForSequenceClassification.from_pretrained(folder, num_labels=5).eval()
     torch.testing.assert_close(loaded(TOKENS).logits, models[1](TOKENS).logits)
+
+
+def test_personal_buffer_beside_the_model_is_not_left_out_of_a_folder(tmp_path):
+    description = Description(configs={}, names={"w": "inner.w"}, prefix="inner.")
+    weights.write_tensors(start := tmp_path / "start", {"inner.w": torch.zeros(1)}, {})
+    tensors = dict.fromkeys(["inner.w", "inner.own", "outer"], torch.ones(1))
+    assert with_changed(description, tensors, start, "inner.own").names == {"w": "inner.w", "own": "inner.own"}
+    with raises("export.folder-unsupported", match="outer"):
+        with_changed(description, tensors, start, "outer")
 
 
 def finished(code, name, compact=True):
