@@ -20,11 +20,12 @@ from p2pnode.legacy.formats import Format
 from p2pnode.node.final_weights.records import load_record
 from p2pnode.system.files import is_file, replace_file, write_all
 from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.model_settings import label_names
 from p2pnode.training.parameters.pretrained_files import are_small, matching_folders, pretrained_parameters, unmatched
 from p2pnode.training.parameters.pretrained_folders import candidate_folders
 from p2pnode.training.parameters.sharded import is_sharded, own_class
 
-_FORMAT = Format("model description", 2)
+_FORMAT = Format("model description", 3)
 
 _PEFT = "base_model.model."
 """All names in an adapter's file begin with this prefix of peft's wrapper."""
@@ -39,14 +40,16 @@ class Description(BaseModel, frozen=True):
         prefix: the prefix of the model's weight names in the trained module, which may be a wrapper around the model.
         origin: the name or path from which the model was loaded. A path is absolute if its folder was found.
         misfits: the parameters that keep `from_pretrained` from restoring the model.
+        tokenizer: the folder of the pretrained model, if it has a tokenizer and the model still has its vocabulary.
     """
 
     version: int = _FORMAT.version
-    configs: dict[Literal["config", "generation_config", "adapter_config"], dict[str, Any]]
+    configs: dict[Literal["config", "generation_config", "adapter_config", "labels"], dict[str, Any]]
     names: dict[str, str]
     prefix: str
     origin: str = ""
     misfits: list[str] = []
+    tokenizer: str = ""
 
     @property
     def is_adapter(self) -> bool:
@@ -92,8 +95,9 @@ def describe(module: nn.Module, start: Path, personal: str | None = None) -> Des
             with suppress(AttributeError, KeyError, TypeError, ValueError):
                 if getattr(layer, "peft_config", None):
                     initial = {*(weights.Stored(start) if is_file(start) else ()), *weights.own_names(module, personal)}
-                    return _of_adapter(layer, prefix, set(map(weights.plain_name, initial)))
-                return _of_model(layer, prefix)
+                    found = _of_adapter(layer, prefix, set(map(weights.plain_name, initial)))
+                    return found and _with_words(found, layer, module)
+                return _with_words(_of_model(layer, prefix), layer, module)
             break
     return None
 
@@ -141,6 +145,37 @@ def write_folder(
     weights.write_tensors(folder / file, renamed, {"format": "pt", **(about or {})})
     for name, config in description.configs.items():
         _write_json(folder / f"{name}.json", config)
+    if description.tokenizer and _has_tokenizer(Path(description.tokenizer)) and not _has_tokenizer(folder):
+        from p2pnode.node.final_weights.pretrained_base import copy_tokenizer
+
+        copy_tokenizer(description.tokenizer, folder)
+
+
+def _with_words(description: Description, model: Any, module: nn.Module) -> Description:  # noqa: ANN401
+    """Adds the names of the labels and the tokenizer's folder to the description of this model inside the module."""
+    configs, config = dict(description.configs), model.config.to_dict()
+    names = label_names(config) or label_names(vars(model)) or label_names(vars(module))
+    if names and len(names) == len(config.get("id2label") or ()):
+        # Transformers would take a folder with a `config.json` for a whole model, so an adapter gets another file.
+        file: Literal["labels", "config"] = "labels" if description.is_adapter else "config"
+        numbers = {name: number for number, name in enumerate(names)}
+        configs[file] = configs.get(file, {}) | {
+            "id2label": {str(at): name for at, name in enumerate(names)},
+            "label2id": numbers,
+        }
+    folders, tokenizer = candidate_folders(model.name_or_path) if model.name_or_path else [], ""
+    if len(folders) > 1:
+        folders = [folder for folder in matching_folders(model) if folder in folders] or folders
+    for folder in folders[:1]:
+        with suppress(OSError, ValueError):
+            stated = json.loads((folder.path / "config.json").read_bytes())
+            if stated.get("vocab_size") in (None, config.get("vocab_size")):
+                tokenizer = next((str(path) for path in (folder.path, folder.root) if _has_tokenizer(path)), "")
+    return description.model_copy(update={"configs": configs, "tokenizer": tokenizer})
+
+
+def _has_tokenizer(folder: Path) -> bool:
+    return any(is_file(folder / name) for name in ("tokenizer_config.json", "tokenizer.json"))
 
 
 def _of_model(model: Any, prefix: str) -> Description:  # noqa: ANN401

@@ -1,15 +1,16 @@
-"""Loads the frozen weights that a whole model's folder needs, and that the home does not keep, by transformers."""
+"""Loads the frozen weights and the tokenizer that a folder needs, and that the home does not keep, by transformers."""
 
 import re
 from collections.abc import Iterator, Mapping
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_folders import candidate_folders
 
@@ -41,6 +42,17 @@ def with_base(config: Mapping[str, Any], origin: str, prefix: str, tensors: Mapp
         else:
             return {prefix + name: tensor for name, tensor in weights.untied(model).items()}
     raise failures[0]
+
+
+def copy_tokenizer(source: str, folder: Path) -> None:
+    """Saves the tokenizer of a pretrained model's folder in another folder, unless it needs missing or foreign code."""
+    try:
+        load = import_module("transformers").AutoTokenizer.from_pretrained
+        tokenizer = load(source, local_files_only=True, trust_remote_code=False)
+    except Exception:  # The library of tokenizers raises no narrower one. The weights are of use without a tokenizer.
+        return
+    with disk_errors(folder):
+        tokenizer.save_pretrained(folder)
 
 
 def _sources(origin: str) -> Iterator[tuple[str, str | None]]:

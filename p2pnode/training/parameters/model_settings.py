@@ -100,7 +100,7 @@ def _settings(module: nn.Module, *, outputs: bool) -> Iterator[tuple[str, object
         adapters = own.get("peft_config", own.get("_peft_config"))
         configs = {f"{name}.": each for name, each in adapters.items()} if isinstance(adapters, Mapping) else {}
         configs = {"": own.get("config"), **configs}
-        if outputs and (labels := _labels(own)):
+        if outputs and (labels := label_names(own)):
             yield f"{prefix}labels", labels
         if outputs and (words := _words(own)):
             # Only a digest leaves the site, because the words may be private.
@@ -114,7 +114,7 @@ def _settings(module: nn.Module, *, outputs: bool) -> Iterator[tuple[str, object
 
 
 def _of_config(values: Mapping[str, Any], *, outputs: bool) -> Iterator[tuple[str, object]]:
-    if outputs and (labels := _labels(values)):
+    if outputs and (labels := label_names(values)):
         yield "labels", labels
     for key in sorted(filter(lambda key: isinstance(key, str), values)):
         if values[key] is not None and (_OF_THE_BODY.fullmatch(key) or (outputs and key == "problem_type")):
@@ -137,7 +137,7 @@ def _words(values: Mapping[str, Any]) -> list[tuple[int, str]]:
     return []
 
 
-def _labels(values: Mapping[str, Any]) -> list[str]:
+def label_names(values: Mapping[str, Any]) -> list[str]:
     """Returns the class names that these attributes or settings hold, in the order of the model's outputs.
 
     The list is empty if there are no names, or only the placeholders of transformers, such as `LABEL_0`.

@@ -1,5 +1,8 @@
+import json
+
 import peft
 import pytest
+import tokenizers
 import torch
 import transformers
 from safetensors.torch import load_file, load_model
@@ -110,6 +113,26 @@ def test_personal_buffer_beside_the_model_is_not_left_out_of_a_folder(tmp_path):
     assert with_changed(description, tensors, start, "inner.own").names == {"w": "inner.w", "own": "inner.own"}
     with raises("export.folder-unsupported", match="outer"):
         with_changed(description, tensors, start, "outer")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", ["classifier", "lora", "more_tokens"])
+def test_folder_has_the_labels_and_the_tokenizer_unless_the_vocabulary_has_changed(code, tmp_path, name):
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"?": 0, "yes": 1, "no": 2}, "?"))
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(tmp_path / "base")
+    home, module = finished(code, name)
+    module.classes = ["ill", "well", "unsure"]
+    save_final(home, Genesis.load(home.genesis), module, 12)
+    export_from_home(home, folder := tmp_path / "out", folder=True)
+    if name == "more_tokens":
+        assert not [*folder.glob("tokenizer*"), *folder.glob("labels*")]
+        return
+    assert transformers.AutoTokenizer.from_pretrained(folder)("no").input_ids == [2]
+    stated = json.loads((folder / ("labels.json" if name == "lora" else "config.json")).read_text())
+    assert stated["id2label"] == {"0": "ill", "1": "well", "2": "unsure"}
+    (folder / "tokenizer.json").write_text("mine")
+    export_from_home(home, folder, folder=True)
+    assert (folder / "tokenizer.json").read_text() == "mine"
 
 
 def finished(code, name, compact=True):
