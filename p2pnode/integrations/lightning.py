@@ -110,8 +110,12 @@ class P2PNodeCallback(Callback):
     def on_train_batch_start(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         self._run.show_own()
 
-    def on_train_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
+    def on_train_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any, **__: Any
+    ) -> None:
         assert self.network is not None
+        if isinstance(outputs, Mapping) and isinstance(loss := outputs.get("loss"), torch.Tensor):
+            self._run.report_loss(loss, trainer.accumulate_grad_batches)
         if trainer.global_step == self._counted:  # gradients accumulate
             return
         self._counted, self._steps_left = trainer.global_step, self._steps_left - 1

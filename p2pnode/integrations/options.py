@@ -4,18 +4,21 @@ A callback reads the trainer's options, and asks a new network to follow them. A
 compares them with what the network does. Each option that is not honoured is reported once, by its own name.
 """
 
+import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
+import torch
 from torch import nn
 
 import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.loop.entry_points import EntryPoint
+from p2pnode.loop.environment import TENSORBOARD
 from p2pnode.loop.stopping_options import StoppingOptions
 
 # `refuse` raises copies of these errors, and begins the text of each with the name of the option.
@@ -177,6 +180,11 @@ class Run:
         """Whether this site's scores are the metric of this criterion, as far as known."""
         judge = self._judge or criterion
         return criterion.metric is not None and (criterion.metric, criterion.higher) == (judge.metric, judge.higher)
+
+    def report_loss(self, loss: float | torch.Tensor, batches: int = 1) -> None:
+        """Gives TensorBoard, if the run has it, a training loss that the trainer has divided by so many `batches`."""
+        if os.environ.get(TENSORBOARD) and not self.network.finished:
+            self.network.report(train_loss=batches * torch.as_tensor(loss).detach().mean())
 
     def compare(self, options: Mapping[str, Finding | bool | None] | None = None) -> None:
         """Name the criteria that the network does not follow, and those of these options that have a reason."""

@@ -133,6 +133,10 @@ class P2PNodeCallback(TrainerCallback):
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self._leave(None)
 
+    def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any) -> None:
+        if self.network is not None and "loss" in (logs := given.get("logs") or {}):
+            self._run.report_loss(logs["loss"])
+
     def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any) -> None:
         if self.network is not None:
             self.network.report(**_named(given["metrics"], given["model"], args))

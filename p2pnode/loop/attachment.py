@@ -322,6 +322,8 @@ class Network:
     def report(self, **metrics: SupportsFloat) -> None:
         """Shows your own metrics, such as `accuracy=` and `loss=`, in the node's status. They stay at this site.
 
+        `train_loss=` gives the curve of the training loss, in the dashboard and in TensorBoard.
+
         Once the network has finished, the metrics go into the result, also after the block. They must then be those of
         the final model. With `samples=0`, they count as not measured, as does a NaN loss after a score of 0 samples.
 

@@ -24,8 +24,11 @@ TESTNET = "P2PNODE_TESTNET"
 """This variable holds a JSON object with a testnet's instructions for the script's node.
 
 `attacks` lists the attacks that this member runs, and `liars` names all Byzantine members. `byzantine` names the
-function that applies the attacks to the node, as MODULE:NAME. `tensorboard` is the folder for the node's metrics.
+function that applies the attacks to the node, as MODULE:NAME.
 """
+
+TENSORBOARD = "P2PNODE_TENSORBOARD"
+"""This variable holds the folder of `--tensorboard` for a script's node, or is empty."""
 
 LEFT_OUT = "P2PNODE_LEFT_OUT"
 """This variable holds the name of the site that the present run leaves out. `p2pnode run` sets it for a script.

@@ -29,7 +29,7 @@ from p2pnode.loop.guesses.validation import ValidationDetector
 from p2pnode.loop.healing import Healer
 from p2pnode.loop.left_out import end_script_if_repeated
 from p2pnode.loop.signals import Termination
-from p2pnode.loop.site import Backend, Position, State
+from p2pnode.loop.site import TRAIN_LOSS, Backend, Position, State
 from p2pnode.loop.steps import Attached, Steps, checked, held
 from p2pnode.loop.weights.changes import ChangeDetector
 from p2pnode.loop.weights.live_model import LiveModel, checksum
@@ -250,6 +250,8 @@ class AttachSession:
         During a round, those on a GPU are not read until the round ends, unless `now` is set. The node shows them only
         after that, and so a loop may report each step's loss without waiting for the GPU.
         """
+        if self._unread is not None and metrics.keys() == {TRAIN_LOSS}:  # It does not replace an evaluation.
+            metrics = {**self._unread, **metrics}
         self._unread = None
         on_gpu = any(isinstance(each, Tensor) and not each.is_cpu for each in metrics.values())
         if on_gpu and not now and self.position.state == State.TRAINS and self.evaluator.running is None:

@@ -17,6 +17,9 @@ from p2pnode.sitedata.statistics import Scaler
 if TYPE_CHECKING:
     from p2pnode.training.gradient_weighting.weighting import Reading
 
+TRAIN_LOSS = "train_loss"
+"""A script reports the loss of its batches under this name."""
+
 
 class State(IntEnum):
     """Says what a process of the training script must do next.

@@ -1,7 +1,7 @@
-"""Writes a node's loss, accuracy and seconds by phase for TensorBoard, with its own library (extra `tensorboard`)."""
+"""Writes a node's training loss, all sites' scores and its seconds by phase for TensorBoard (extra `tensorboard`)."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
 from importlib import import_module
@@ -10,6 +10,7 @@ from pathlib import Path
 
 from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
 from p2pnode.monitoring.log import Log
+from p2pnode.outputs.history import HistoryJson
 from p2pnode.outputs.status import StatusJson
 from p2pnode.system.outlet import Outlet
 
@@ -40,6 +41,22 @@ def require_tensorboard() -> None:
         )
 
 
+def folder_of_run(folder: str | Path | None, left_out: str | None) -> Path | None:
+    """Returns the folder for a run's files, or None without one. A run that leaves a site out has a subfolder."""
+    return Path(folder, f"without-{left_out}" if left_out else "") if folder else None
+
+
+def _points(history: HistoryJson) -> Iterator[tuple[str, float | None, int]]:
+    """Yields the tag, the value and the step of each training loss and shared score, each curve in its order."""
+    for one in history["steps"]:
+        yield "train/loss", one["loss"], one["step"] + 1
+    scores = history["scores"]
+    for entry in filter(None, (*scores["rounds"], scores["final"]) if scores else ()):
+        for name, score in entry["sites"].items():
+            yield f"sites/{name}/loss", score["loss"], entry["round"]
+            yield f"sites/{name}/accuracy", score["metrics"].get("accuracy"), entry["round"]
+
+
 class Scalars:
     """Writes the scalars of one node to `folder/name`.
 
@@ -52,6 +69,7 @@ class Scalars:
         require_tensorboard()
         from torch.utils.tensorboard import SummaryWriter  # slow to load, and optional
 
+        self._ends: dict[str, int] = {}
         self._folder = folder / name
         with disk_errors(self._folder):
             self._writer = SummaryWriter(str(self._folder))
@@ -76,6 +94,16 @@ class Scalars:
                     self._writer.add_scalar(tag, value, status["step"])
             self._writer.flush()
 
+    def note_curves(self, history: HistoryJson, first: int, steps: int) -> None:
+        """Continues each curve from the step `first` on, in a run of so many `steps`. Raises as `note` does."""
+        with disk_errors(self._folder):
+            for tag, value, step in _points(history):
+                gap = 1 if step == steps else max(1, steps / _POINTS_MAX)
+                if value is not None and step >= (self._ends[tag] + gap if tag in self._ends else first):
+                    self._ends[tag] = step
+                    self._writer.add_scalar(tag, value, step)
+            self._writer.flush()
+
     def close(self) -> None:
         with disk_errors(self._folder):
             self._writer.close()
@@ -83,7 +111,7 @@ class Scalars:
 
 @asynccontextmanager
 async def writing_metrics(
-    status: Callable[[], StatusJson], name: str, log: Log, folder: Path | None
+    status: Callable[[], StatusJson], name: str, log: Log, folder: Path | None, history: Callable[[int], HistoryJson]
 ) -> AsyncIterator[None]:
     """Writes a node's status at intervals inside the block, and once more at its end. Without a folder it does nothing.
 
@@ -95,13 +123,16 @@ async def writing_metrics(
     if find_spec("tensorboard") is not None:  # It takes seconds to load, which the last point could not wait for.
         import_module("torch.utils.tensorboard")
     outlet, scalars, failed = Outlet(backlog_max=_BACKLOG_MAX), None, False
+    first = since = status()["step"]  # An earlier process has written the steps before.
 
     def write(point: StatusJson, *, last: bool) -> None:
-        nonlocal scalars, failed
+        nonlocal scalars, failed, since
         try:
             if not failed:
                 scalars = scalars or Scalars(folder, name)
                 scalars.note(point, last=last)
+                scalars.note_curves(history(since), first, point["steps"])
+                since = max(0, point["step"] - 1)
                 if last:
                     scalars.close()
         except P2PNodeError as error:

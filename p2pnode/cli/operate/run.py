@@ -77,7 +77,7 @@ def run_home(
 
         refuse_options(context)
         folder = None if script else script_folder(Home(home), config)
-        wishes = Wishes(folder, attacks, liars, admin, stay, repeats=bool(script) and not stay)
+        wishes = Wishes(folder, attacks, liars, admin, stay, repeats=bool(script) and not stay, tensorboard=tensorboard)
         raise typer.Exit(run_script(Home(home), script or config.script, wishes))
     from p2pnode.node.runtime.process import run_node
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from types import FrameType
 
 import typer
@@ -36,7 +37,7 @@ _KILL_AFTER_S = forced_exit.GRACE_S + forced_exit.HUNG_S
 
 _OWN_FILES = f"Files that the script saves while it trains are of this model; {environment.LEFT_OUT} tells it so"
 
-_WITH_A_SCRIPT = {"attack", "accomplices", "admin", "stay"}
+_WITH_A_SCRIPT = {"attack", "accomplices", "admin", "stay", "tensorboard"}
 """The options of `run` that reach a script's node."""
 
 
@@ -48,6 +49,7 @@ class Wishes:
         folder: in which the script starts; None for the present one.
         attacks, accomplices, admin, stay: as the options of `run`.
         repeats: whether the script runs even if it has ended well before.
+        tensorboard: as the option of `run`.
     """
 
     folder: str | None = None
@@ -56,14 +58,17 @@ class Wishes:
     admin: str | None = None
     stay: bool = False
     repeats: bool = True
+    tensorboard: Path | None = None
 
     def variables(self) -> dict[str, str]:
-        """Returns the environment variables that pass the attacks and the admin address on to the script's node.
+        """Returns the environment variables that pass these wishes on to the script's node.
 
         Raises:
             ConfigError: if an attack needs the script's data.
         """
         variables = {} if self.admin is None else {environment.ADMIN: self.admin}
+        if self.tensorboard is not None:
+            variables[environment.TENSORBOARD] = str(self.tensorboard.absolute())
         if self.attacks:
             from p2pnode.testbed.testnet.scripts import BYZANTINE, require_no_attack_on_data
 

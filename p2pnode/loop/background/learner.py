@@ -60,6 +60,7 @@ class LoopLearner:
         next_steps: The round after it has this many. It is None if all rounds have equally many.
         round: This is the last round that the loop has begun from its common model.
         reported: This holds the script's latest evaluation until the node takes it.
+        train_loss: This holds the script's latest training loss, until the round's update makes it the `batch_loss`.
         reading: The loop leaves its gradient sizes here after a round's last step, if the network weighs updates.
         base: This holds the common model as a vector while the node waits for the round's update, and else None.
         taken: The loop has taken this many optimizer steps since it gave the node its last update.
@@ -67,7 +68,7 @@ class LoopLearner:
         written: This is True if the last call of `serve` changed the model's weights.
     """
 
-    scripted, private, batch_loss = True, None, None
+    scripted, private = True, None
 
     def __init__(self, model: LiveModel, samples: int | None, warn: Callable[[Finding], None] = lambda _: None) -> None:
         self._model, self._warn, self.length, self.samples = model, warn, model.length, samples
@@ -80,6 +81,8 @@ class LoopLearner:
         self.next_steps: int | None = None
         self.round = self._asked_round = self.taken = self._steps_ahead = 0
         self.reported: Evaluation | None = None
+        self.train_loss: float | None = None
+        self.batch_loss: float | None = None
         self.reading: Reading | None = None
         self._weighting: SizeReader | None = None
         self.base: Tensor | None = None
@@ -259,6 +262,7 @@ class LoopLearner:
         def hand_over() -> tuple[int, Scaling | None]:
             taken, self.taken, self.stepped = self.taken, 0, False
             reading, self.reading = self.reading, None
+            self.batch_loss, self.train_loss = self.train_loss, None
             self.before_gradient()
             if reading is None:  # The loop has checked the model before it took a reading.
                 self._model.require_same_parameters()

@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import uvloop
@@ -38,12 +37,12 @@ from p2pnode.loop.host_output import decoupled_output
 from p2pnode.loop.left_out import require_started_by_command, unattended_runs
 from p2pnode.loop.requirements import require_loop_network
 from p2pnode.loop.signals import exit_on_signals
-from p2pnode.loop.site import Backend, Position, State
+from p2pnode.loop.site import TRAIN_LOSS, Backend, Position, State
 from p2pnode.loop.weights.live_model import LiveModel, checksum
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
-from p2pnode.monitoring.tensorboard import writing_metrics
+from p2pnode.monitoring.tensorboard import folder_of_run, writing_metrics
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.assembly import ByzantineWrapper
 from p2pnode.node.endings.attempt import Attempt, is_failure
@@ -320,6 +319,9 @@ class NodeThread(Backend):
     def report(self, metrics: Mapping[str, float]) -> None:
         named = {name: value for name, value in metrics.items() if name != "loss"}
         if self.result is None:
+            self._learner.train_loss = metrics.get(TRAIN_LOSS, self._learner.train_loss)
+            if metrics.keys() == {TRAIN_LOSS}:  # It is no evaluation, and must not replace the last one.
+                return
             accuracy, loss = metrics.get("accuracy", math.nan), metrics.get("loss", math.nan)
             self._learner.reported = Evaluation(accuracy, loss, 1, metrics=named, metric_only="loss" not in metrics)
             self._examiner.reports.update(metrics)
@@ -455,8 +457,8 @@ class NodeThread(Backend):
         self._stop_node = lambda: loop.call_soon_threadsafe(node.stop)
         if self._stopping:
             node.stop()
-        folder = self._testnet.get("tensorboard")
-        async with writing_metrics(node.status, self._config.name, self._log, folder and Path(folder)):
+        folder = folder_of_run(os.environ.get(environment.TENSORBOARD), self._genesis.left_out_name)
+        async with writing_metrics(node.status, self._config.name, self._log, folder, node.history):
             with kept_from_children(self._home.pid, self._ports(node)):
                 result = await node.run()
         self._is_removed = node.is_removed

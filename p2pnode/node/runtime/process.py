@@ -21,7 +21,7 @@ from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError
 from p2pnode.extensions.user_code import absolute_reference, user_code_errors
 from p2pnode.monitoring.levels import Console, Level
 from p2pnode.monitoring.log import Log, open_log
-from p2pnode.monitoring.tensorboard import writing_metrics
+from p2pnode.monitoring.tensorboard import folder_of_run, writing_metrics
 from p2pnode.node.assembly import ByzantineWrapper
 from p2pnode.node.endings.attempt import Attempt, is_failure
 from p2pnode.node.endings.final_state import needs_model
@@ -183,7 +183,7 @@ def _run_in_network(
     log = open_log(home.log, config.name, options.console, options.shown, where, config.log_bytes_max)
     if (genesis := genesis_in(home.genesis)) is not None and (place := genesis.left_out_index) is not None:
         log.info("leaves out", site=genesis.left_out_name, run=f"{place + 2} of {len(genesis.members) + 1}")
-        tensorboard = tensorboard and tensorboard / f"without-{genesis.left_out_name}"
+        tensorboard = folder_of_run(tensorboard, genesis.left_out_name)
     tamper, prepare = None, None
     if byzantine is not None:
         tamper, prepare = byzantine.tamper, byzantine.prepare
@@ -217,7 +217,7 @@ def _run_in_network(
 
 async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: Path | None) -> None:
     signals.call(node.stop)
-    async with writing_metrics(node.status, node.config.name, log, tensorboard):
+    async with writing_metrics(node.status, node.config.name, log, tensorboard, node.history):
         result = await node.run()
     if result is not None and node.decision is None:
         result.require_success()

@@ -43,14 +43,13 @@ def script_order(
     `left_out` is the site that the node's present run leaves out.
     """
     nodes, [port] = len(genesis.members), free_ports(1)
-    instructions = {"attacks": order["attacks"], "liars": order["liars"], "tensorboard": order["tensorboard"]}
-    if left_out is not None and order["tensorboard"] is not None:
-        instructions["tensorboard"] = str(Path(order["tensorboard"], f"without-{left_out}"))
+    instructions = {"attacks": order["attacks"], "liars": order["liars"]}
     variables = {
         **({environment.LEFT_OUT: left_out or ""} if genesis.leave_one_out else {}),
         **environment.of_shard(index, nodes, genesis.seed, genesis.training.alpha),
         environment.HOME: str(Path(order["home"]).absolute()),
         environment.TESTNET: json.dumps({**instructions, "byzantine": BYZANTINE}),
+        environment.TENSORBOARD: order["tensorboard"] or "",
         **environment.of_shared_machine(nodes),
         **script_variables(devices, index),
         "PET_MASTER_PORT": str(port),  # else the torchruns of all members would meet at one port
