@@ -1,7 +1,7 @@
 """Decentralized machine learning that tolerates Byzantine nodes.
 
 `attach` runs a node beside your own training loop; `shard` splits its data in a testnet, and `balance`
-corrects it for skewed labels.
+corrects it for skewed labels. `setting` gives that loop a value that all sites share.
 `fit` and `fit_async` train your own model with the peers of a home. `task` defines a task for the command line.
 `predict` gives an exported model's answers with their support. `Aggregator` is the robust rule without a node.
 `goodhart` tells whether a measure still stands for its goal, and `compare` whether joining was worth it.
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from p2pnode.loop.attachment import attach as attach
     from p2pnode.loop.balancing import balance as balance
     from p2pnode.loop.shards import shard as shard
+    from p2pnode.loop.shared_settings import setting as setting
     from p2pnode.monitoring.goodhart import goodhart as goodhart
     from p2pnode.node.runtime.early_stopping import EarlyStopping as EarlyStopping
     from p2pnode.node.steps.step_worker import Step as Step
@@ -54,6 +55,7 @@ _EXPORTS = {
     "fit_async": "p2pnode.api",
     "goodhart": "p2pnode.monitoring.goodhart",
     "predict": "p2pnode.export.prediction",
+    "setting": "p2pnode.loop.shared_settings",
     "shard": "p2pnode.loop.shards",
     "task": "p2pnode.training.tasks.user_task",
 }
@@ -74,6 +76,7 @@ __all__ = [
     "fit_async",
     "goodhart",
     "predict",
+    "setting",
     "shard",
     "task",
 ]

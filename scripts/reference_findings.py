@@ -49,6 +49,11 @@ _BLOCKS: list[str | list[Row]] = [
             "`conflict.secure-aggregation.members`",
         ),
         ("unsupported.*", "this command cannot honour the option in the code"),
+        (
+            "setting.own-arguments",
+            "setting.kept",
+            "a change to the proposer's script [reaches no other site](../train/own-script.md#share-its-settings)",
+        ),
         ("default.*", "the command chose a default for your model or data"),
         ("shared.*", "the members learn something about each other's data"),
         ("recipe.*", "the recipe rests on an assumption, or its rule is no defence"),

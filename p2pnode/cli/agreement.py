@@ -8,6 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from p2pnode.cli.console import people, print_result, print_status
+from p2pnode.config import script_settings
 from p2pnode.config.data_schema import Column
 from p2pnode.config.genesis import Genesis, Training, loopback_among_remote
 from p2pnode.config.leave_one_out import later_runs
@@ -30,7 +31,7 @@ _MEMBERS_TRIED = 16
 
 _SHOWN_APART = {"f", "recipe", "training", "members", "previous", "name", "task", "steps"}
 _SHOWN_APART |= {"local_batch", "momentum", "lr", "lr_decay_every", "lr_cooldown", "model", "data"}
-_SHOWN_APART |= {"leave_one_out", "left_out", "newton"}
+_SHOWN_APART |= {"leave_one_out", "left_out", "newton", "setting"}
 """Every other setting of a genesis is listed by its name, also one that a later release adds."""
 
 
@@ -155,7 +156,8 @@ def _addresses(genesis: Genesis) -> list[Row]:
 def _code(genesis: Genesis, config: NodeConfig) -> list[Row]:
     """Names the owner's code that `p2pnode run` will train. A built-in task has no such row."""
     if starts_script(genesis, config):
-        return [("code", f"your script: {_script(config)}")]
+        own = "Each site has its own arguments. All share only the values that the script reads by p2pnode.setting."
+        return labelled("code", [f"your script: {_script(config)}", own])
     if config.task is not None:
         return [("code", f"your task: {config.task}")]
     return [("code", "none yet; you name your script or task when you start the node")] * needs_code(genesis, config)
@@ -193,6 +195,7 @@ def _terms(genesis: Genesis, config: NodeConfig | None) -> Iterator[Row]:
     if genesis.leave_one_out:
         yield from _wrapped("runs", cost_of_set(genesis))
     yield from _optimizer(training, config)
+    yield from _wrapped("script", script_settings.as_text(training.setting or {}))
     others: dict[str, object] = {"rule": recipe.exchanges[0].rule}
     for table in (genesis.recipe, training, genesis):
         stated = _set_apart(table.model_dump(exclude_defaults=True))

@@ -110,10 +110,7 @@ def attach(
         RunFailed: Most of this site's updates were discarded, training diverged, or nobody trained the model. It comes
             from the same places. The home still has the final model.
     """
-    folder = home or os.environ.get(environment.HOME)
-    if environment.PROBE in os.environ or environment.TESTNET in os.environ:
-        # A probe or a testnet must not touch the real home that the script names.
-        folder = os.environ[environment.HOME]
+    folder = environment.home_of_script(home)
     if not folder:
         raise ConfigError(
             "home is missing",

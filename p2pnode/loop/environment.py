@@ -3,6 +3,9 @@
 This module loads nothing but the standard library.
 """
 
+import os
+from pathlib import Path
+
 from p2pnode.config.site.threads import THREADS, script_threads
 
 HOME = "P2PNODE_HOME"
@@ -53,6 +56,14 @@ PUBLIC = "P2PNODE_PUBLIC_WEIGHTS"
 
 START = "P2PNODE_START"
 """This variable holds the file of initial weights that the command which probes the script was given, or is empty."""
+
+SETTINGS = "P2PNODE_SETTINGS"
+"""This variable holds a JSON object with each `--setting` of the command that probes the script."""
+
+
+def home_of_script(named: str | Path | None) -> str | Path | None:
+    """Returns the folder of the script's node. A probe or a testnet must not touch the real home that it names."""
+    return os.environ[HOME] if PROBE in os.environ or TESTNET in os.environ else named or os.environ.get(HOME)
 
 
 def of_shared_machine(nodes: int) -> dict[str, str]:

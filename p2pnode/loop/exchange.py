@@ -28,6 +28,7 @@ from p2pnode.loop.guesses.unfreezing import Unfreeze, thawed
 from p2pnode.loop.guesses.validation import ValidationDetector
 from p2pnode.loop.healing import Healer
 from p2pnode.loop.left_out import end_script_if_repeated
+from p2pnode.loop.shared_settings import require_same_at_all_ranks
 from p2pnode.loop.signals import Termination
 from p2pnode.loop.site import TRAIN_LOSS, Backend, Position, State
 from p2pnode.loop.steps import Attached, Steps, checked, held
@@ -101,6 +102,7 @@ class AttachSession:
         with ExitStack() as cleanup:
             cleanup.enter_context(streams.decoupled(keeps_results=True))  # Any rank can hold up all the others.
             self._ranks = ranks = cleanup.enter_context(closing(Ranks(model.entry)))
+            require_same_at_all_ranks(ranks)
             model.shards.connect(ranks)
             cleanup.callback(self._termination.close)
             cleanup.callback(self._stop_unless_finished)

@@ -1,6 +1,7 @@
 """Checks that a network is of a kind that a user's own training loop can join."""
 
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.script_settings import require_read
 from p2pnode.config.settings.declaration import Facts
 from p2pnode.config.settings.remedies import remedies_for
 from p2pnode.config.settings.table import require_compatible
@@ -13,7 +14,7 @@ def require_loop_network(genesis: Genesis, home: Home) -> None:
 
     Raises:
         ConfigError: The network has a setting that a loop cannot honour, such as `--privacy`, or trains a built-in
-            task.
+            task. Or the script has not read one of the network's settings.
     """
     training = genesis.training
     with remedies_for(flags=()):
@@ -25,3 +26,4 @@ def require_loop_network(genesis: Genesis, home: Home) -> None:
             remedy="create one from the script: p2pnode init … -- python SCRIPT",
             code="attach.built-in-task",
         )
+    require_read(training.setting)

@@ -104,6 +104,7 @@ def draft_network(
         scripts.refuse_with_script({"table": data.table})
         facts = replace(facts, source="script", loop=True)
         spec, found = scripts.script_spec(script, with_facts(chosen, facts), trial, near, script_dir)
+        chosen |= {"setting": scripts.settings_of(found, chosen)}
         if fewer := scripts.fewer_local_steps(found, with_facts(chosen, facts)):
             chosen |= {"local_steps": fewer}
     if data.table or is_of_tables(schema) or start_file.is_of_tables_only(chosen, schema):

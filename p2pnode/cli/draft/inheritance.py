@@ -1,19 +1,24 @@
 """The options that the next experiment inherits from the present one, and `--no-OPTION`, which drops one."""
 
-from collections.abc import Collection, Mapping
-from typing import Any
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import typer
 
 from p2pnode.cli.console import print_status
 from p2pnode.cli.script_words import TakesScript
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.script_settings import as_text
 from p2pnode.config.settings.declaration import Choices, never
 from p2pnode.config.settings.table import ON_BY_DEFAULT, OPTIONS, SCHEDULE
 from p2pnode.config.settings.training import WITH_PRIVACY
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.sitedata.tables import schedule
+from p2pnode.system.user_text import quoted
+
+if TYPE_CHECKING:
+    from p2pnode.loop.probing.description import Description
 
 _INHERITED = {name for name, one in OPTIONS.items() if one.setting.inherit is not never} - {"recipe"} | {"standardize"}
 
@@ -150,6 +155,26 @@ def note_shares(present: Genesis, draft: Genesis, given: Collection[str], *, scr
             "[yellow]note[/]",
             "the stated shares of the classes stay. For other labels, give --class-shares or --no-class-shares",
         )
+
+
+def unshared_changes(
+    found: Description | None, draft: Genesis, stated: Collection[str], before: Sequence[str], named: Sequence[str]
+) -> Iterator[Finding]:
+    """Yields a note for each change to the proposer's script that it may wrongly take for a part of its proposal.
+
+    Args:
+        stated: the names that the user has given to `--setting`.
+        before, named: the script's command so far, and the one after `--`.
+    """
+    if named and list(named) != list(before) and any(words[2:] for words in (before, named)):
+        text = "your script's new arguments do not reach the other sites, which keep their own"
+        remedy = "read each value that all sites share by p2pnode.setting, and propose it by --setting NAME=VALUE"
+        yield Finding("setting.own-arguments", "note", text, remedy)
+    defaults, values = {} if found is None else found.defaults, draft.training.setting or {}
+    if other := {name: one for name, one in defaults.items() if name not in stated and values[name] != one}:
+        text = f"all sites keep {as_text({name: values[name] for name in other})} from the last run"
+        remedy = f"for your script's defaults, add --setting {quoted(as_text(other, ','))}"
+        yield Finding("setting.kept", "note", text, remedy)
 
 
 def require_dropped(present: Genesis, draft: Genesis, dropped: Collection[str]) -> None:

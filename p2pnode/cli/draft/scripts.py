@@ -1,5 +1,6 @@
 """The form `COMMAND [OPTIONS] -- python train.py ARGS`: a network for a script that attaches its own loop."""
 
+import json
 import math
 import shlex
 from collections.abc import Mapping, Sequence
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from p2pnode.cli.console import print_status
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.script_settings import Value, as_text
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
@@ -65,6 +67,7 @@ def script_spec(
         variables |= environment.of_shared_machine(trial.nodes)
     variables[environment.PUBLIC] = "1" * chosen.public_weights
     variables[environment.START] = "" if chosen.start is None else str(chosen.start.absolute())
+    variables[environment.SETTINGS] = json.dumps(chosen.setting or {})
     print_status("[bold]starting[/]", f"{shlex.join(command)}, once, to find its model")
     with reminding(lambda seconds: print_status("[bold]starting[/]", f"for {seconds} s")):
         found, start = describe(
@@ -111,6 +114,24 @@ def script_spec(
     spec = replace(spec, planned=found.steps is not None, opponents=found.opponents, balanced=found.balanced)
     spec = replace(spec, public_bytes=found.public_bytes, running_statistics=found.running_statistics)
     return replace(spec, evaluates=found.evaluates), found
+
+
+def settings_of(found: Description, chosen: Choices) -> dict[str, Value] | None:
+    """Returns every setting that the script has read, so that no site falls back on a default of its own.
+
+    Raises:
+        ConfigError: if the script has not read a chosen one.
+    """
+    stated = chosen.setting or {}
+    if unread := {name: value for name, value in stated.items() if name not in found.defaults}:
+        raise ConfigError(
+            f"--setting {as_text(unread, ',')}: the script reads {', '.join(found.defaults) or 'no setting'} before it "
+            f"joins, and not {', '.join(unread)}",
+            remedy=f'correct the name, or call p2pnode.setting("{min(unread)}", …) in the script. To drop a setting of '
+            "the last run, end `next propose` with `-- python SCRIPT`",
+            code="setting.unread",
+        )
+    return {name: type(default)(stated.get(name, default)) for name, default in found.defaults.items()} or None
 
 
 def fewer_local_steps(found: Description, chosen: Choices) -> int | None:

@@ -72,14 +72,17 @@ def propose(
 
     Options that you leave out stay as they are in the present experiment; --no-OPTION drops one, such as
     --no-clip. The home's script stays too. If you name a script, or another task, model, recipe or --privacy, the
-    steps, batch and rates take their defaults again. With masks, each run gets a new seed. Each home keeps its earlier
-    runs. --add prints an invitation for `p2pnode join`. --leave-one-out alone adds its runs to a finished one.
+    steps, batch and rates take their defaults again. A script that you name also resets each --setting. With masks,
+    each run gets a new seed. Each home keeps its earlier runs. --add prints an invitation for `p2pnode join`.
+    --leave-one-out alone adds its runs to a finished one.
 
     Examples:
 
       p2pnode next propose a --continue
 
       p2pnode next propose a --kept best --add e --remove d
+
+      p2pnode next propose a --setting lr=0.03
 
       p2pnode next propose a --steps 100 -- python train.py
     """
@@ -105,9 +108,10 @@ def propose(
         chosen = inheritance.without_wishes(present, chosen)
     if chosen.secure_aggregation and "seed" not in given:  # other batches and weights, where the seed draws them
         chosen |= {"seed": unused_seed(applicant.home, present.seed)}
-    command, script_dir, refitted = script, None, set[str]()
+    command, script_dir, refitted, stated = script, None, set[str](), chosen.setting or {}
     if same_task and config.script and needs_code(present, config):
         command, script_dir = tuple(config.script), script_folder(applicant.home, config)
+        chosen |= {"setting": (present.training.setting or {}) | stated or None}
         if keeps and inheritance.refits_rounds(present, chosen, given | dropped):
             refitted = {"steps"}
         elif keeps and "steps" not in given | dropped:  # The script's wishes follow from the number of rounds.
@@ -154,9 +158,10 @@ def propose(
         terms = founding.stage_terms(applicant, seating.terms, spec, chosen)
         continuation.guard_first_sum(applicant.home, terms)
         if (memory := seating.memory(terms)).final is None:
-            _require_new(applicant, terms.draft, moves=bool(regrouping.relays))
+            _require_new(applicant, terms.draft, moves=bool(regrouping.relays), has_script=bool(command))
         founding.check_own(applicant, terms.draft, changed, plan)
         notes += script_notes(drafted.found, terms.draft, applicant.home, changed)
+        notes += inheritance.unshared_changes(drafted.found, terms.draft, stated, config.script, script)
         notes += address_notes.before_next_run(applicant.home, present, config.name)
         rows += [*member_rows(seating.before, terms), *labelled("changes", _changes(present, terms.draft))]
         print_offer(terms.draft, changed, [*rows, *forgotten_script(config, changed), ("terms", terms.short_digest)])
@@ -295,12 +300,16 @@ def _changes(present: Genesis, draft: Genesis) -> list[str]:
     return changes(present.model_copy(update=unchanged), draft)
 
 
-def _require_new(applicant: Applicant, draft: Genesis, *, moves: bool) -> None:
+def _require_new(applicant: Applicant, draft: Genesis, *, moves: bool, has_script: bool) -> None:
     if applicant.has_had(draft):
         home = applicant.home
         alone = "; or only move the relay, by `p2pnode members relay HOME URL` at each site" * moves
+        option = (
+            "--setting NAME=VALUE, for a value that the script reads by p2pnode.setting" if has_script else "--seed"
+        )
         raise ConfigError(
-            f"{home.path} has had this very experiment",
-            remedy=f"change an option, such as --seed{alone}",
+            f"{home.path} has had this very experiment"
+            + ". A script's code and arguments are no part of it" * has_script,
+            remedy=f"change an option, such as {option}{', or --seed to repeat it' * has_script}{alone}",
             code="proposal.repeats-experiment",
         )

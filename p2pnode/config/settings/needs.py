@@ -1,6 +1,7 @@
 """The conditions that several settings share."""
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from p2pnode.config.recipe_templates import MODEL_RECIPES
 from p2pnode.config.settings.declaration import Choices, Need
@@ -59,6 +60,10 @@ NO_SCRIPT = Need(
     lambda c: c.facts.source != "script",
     "a script has its own model, data, optimizer and evaluation",
     ("put the script's own arguments after its name",),
+)
+
+NO_SCRIPT_SCHEDULE = replace(
+    NO_SCRIPT, remedies=("let the script read the value by `p2pnode.setting`, and state it by `--setting NAME=VALUE`",)
 )
 
 NO_TABLES = Need("tables", lambda c: c.facts.source != "table", "the tables are the task, and each is one site's data")

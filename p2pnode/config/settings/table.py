@@ -17,6 +17,7 @@ from typing import Any
 from pydantic.fields import FieldInfo
 
 from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.script_settings import as_text
 from p2pnode.config.settings import Settings, check, require_known
 from p2pnode.config.settings.declaration import Choices, Facts, Need, Setting
 from p2pnode.config.settings.needs import ROUNDS_CODE
@@ -68,6 +69,8 @@ class Entry:
         """The option as a user types it."""
         if isinstance(value, tuple):
             value = ",".join(f"{one:g}" for one in value)
+        elif isinstance(value, dict):
+            value = as_text(value, ",")
         return [self.flag] if value is True else [self.flag, str(value).removesuffix(".0" * isinstance(value, float))]
 
     def refusal(self, need: Need, chosen: Choices) -> Finding:

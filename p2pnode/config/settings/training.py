@@ -6,6 +6,7 @@ from pydantic import Field
 
 from p2pnode.aggregation import registry as rules
 from p2pnode.config import class_shares as shares
+from p2pnode.config import script_settings
 from p2pnode.config.consensus import COORDINATE_RULES
 from p2pnode.config.data_schema import is_of_tables
 from p2pnode.config.newton import COEFFICIENTS_MAX, MASKED_ROUNDS_MIN, NARROWER, is_linear_table
@@ -17,6 +18,7 @@ from p2pnode.config.settings.needs import (
     NO_HESSIAN,
     NO_OWN_OPTIMISER,
     NO_SCRIPT,
+    NO_SCRIPT_SCHEDULE,
     NO_TABLES,
     OWN_STEPS,
     effect,
@@ -153,6 +155,22 @@ class TrainingFields(GenesisTable):
         ),
     ]
 
+    setting: Annotated[
+        script_settings.Values | None,
+        Setting(
+            "A value that each site's script reads by p2pnode.setting, such as lr=0.03; repeat it for more. Default: "
+            "that of your script.",
+            Panel.TRAINING,
+            example={"lr": 0.02},
+            metavar="NAME=VALUE",
+            parse=script_settings.parse,
+            is_list=True,
+            needs=(Need("script", lambda c: not c.facts.new or c.facts.source == "script", "only a script reads it"),),
+            inherit=never,  # `next propose` keeps them name by name.
+            planned=True,
+        ),
+    ] = Field(None, description=script_settings.REMEDY)
+
     local_batch: Annotated[
         int,
         Field(ge=1, le=2**20),
@@ -161,7 +179,7 @@ class TrainingFields(GenesisTable):
             Panel.TRAINING,
             example=8,
             needs=(
-                NO_SCRIPT,
+                NO_SCRIPT_SCHEDULE,
                 Need(
                     "samples",
                     lambda c: c.local_batch == 1 or _regression_has(c, c.local_batch),
@@ -181,7 +199,7 @@ class TrainingFields(GenesisTable):
             "Polyak's β in m ← βm + (1−β)g; default: the task's.",
             Panel.USUAL,
             example=0.5,
-            needs=(NO_SCRIPT, NO_OWN_OPTIMISER),
+            needs=(NO_SCRIPT_SCHEDULE, NO_OWN_OPTIMISER),
             scheduled=True,
             off_at_zero=True,
             simulated=True,
@@ -196,7 +214,7 @@ class TrainingFields(GenesisTable):
             "The first learning rate, as of `torch.optim.SGD`; default: the task's.",
             Panel.TRAINING,
             example=0.02,
-            needs=(NO_SCRIPT, NO_OWN_OPTIMISER),
+            needs=(NO_SCRIPT_SCHEDULE, NO_OWN_OPTIMISER),
             scheduled=True,
             simulated=True,
         ),
@@ -209,7 +227,7 @@ class TrainingFields(GenesisTable):
             "Steps after which the learning rate is divided by 2, 3, …; 0: never.",
             Panel.TRAINING,
             example=2,
-            needs=(NO_SCRIPT, NO_OWN_OPTIMISER),
+            needs=(NO_SCRIPT_SCHEDULE, NO_OWN_OPTIMISER),
             scheduled=True,
             off_at_zero=True,
             simulated=True,
@@ -227,7 +245,7 @@ class TrainingFields(GenesisTable):
             example=1.0,
             metavar="SHARE",
             idle=0,
-            needs=(NO_SCRIPT, NO_OWN_OPTIMISER),
+            needs=(NO_SCRIPT_SCHEDULE, NO_OWN_OPTIMISER),
             scheduled=True,
             off_at_zero=True,
             simulated=True,

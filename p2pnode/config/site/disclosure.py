@@ -263,6 +263,8 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
         text = "From the site that made the genesis: the model's settings, with any names of its labels"
         words = any(line.partition(" = ")[0].endswith("vocabulary") for line in training.model.meaning)
         yield "settings", text + ", and the size and a hash of its vocabulary" * words + "."
+    if training.setting:
+        yield "script", "From the site that made the genesis: the values that its script reads by p2pnode.setting."
     if training.model is not None and not training.is_of_tables:
         text = "With your own code, the names of the data's columns"
         if training.privacy is None:

@@ -88,6 +88,7 @@ class Description:
         warnings: It holds the fields of each `Finding` about the model that does not depend on the network.
         evaluates: This is True if the script gave a function that scores a model.
         outside: It holds the `outside_digests` of the model.
+        defaults: It holds the script's default for each name that it has given to `p2pnode.setting`.
     """
 
     model: dict[str, Any]
@@ -113,6 +114,7 @@ class Description:
     iterations: int = 1
     evaluates: bool = True
     outside: dict[str, str] = field(default_factory=dict)
+    defaults: dict[str, Any] = field(default_factory=dict)
 
 
 def describe(

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 from torch.optim import LBFGS
 
+from p2pnode.config import script_settings
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
@@ -88,6 +89,7 @@ class Probe(Backend):
             evaluates=evaluates,
             has_shards=bool(model.shards),
             warnings=[asdict(one) for one in about_precision(model.module)],
+            defaults={name: default for name, (default, _) in script_settings.read.items()},
         )
         self._times: list[float] = []
 

@@ -20,6 +20,7 @@ from torch import nn
 
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis, ModelFingerprint, Training
+from p2pnode.config.script_settings import require_read
 from p2pnode.config.site.home import Home, member_index
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
@@ -328,6 +329,7 @@ def build_trainer(
 
 def require_trainable(genesis: Genesis, config: NodeConfig, task: SiteTask) -> SiteTask:
     """The task, if its number of samples suits the network. Raises the `ConfigError` that its trainer would."""
+    require_read(genesis.training.setting)
     training = _own_training(genesis, config, task)
     require_batch(training, len(task.rows))
     if training.delta is not None:

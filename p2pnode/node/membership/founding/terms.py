@@ -140,7 +140,7 @@ def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any
     for key, value in table.items():
         if isinstance(value, dict) and key != "aliases":
             yield from _flat(value, f"{prefix}{key}.")
-        elif key == "columns":
+        elif key == "columns" and isinstance(value, list):
             yield prefix + key, [column["name"] for column in value]
             for column in value:
                 yield from _flat({**column, "name": None}, f"{prefix}{key}.{column['name']}.")

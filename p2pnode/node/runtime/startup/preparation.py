@@ -11,6 +11,7 @@ import torch
 
 from p2pnode.aggregation.kernels.threads import grant
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.script_settings import require_read
 from p2pnode.config.site.cores import usable_cores
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
@@ -171,6 +172,7 @@ def _of_task(
     home, genesis, config, me, log = member.home, member.genesis, member.config, member.me, member.log
     stay_on(resolve_devices(config.device)[0])  # the user's code may name "cuda" before there is a trainer
     given = source.task() if callable(source.task) else source.task
+    require_read(genesis.training.setting)
     begins("builds its model and data")
     own = site_task(home, genesis, config, given, me).comparing(config.compare if genesis.left_out is None else False)
     if source.prepare is not None:
