@@ -27,7 +27,7 @@ if distributed.is_torchelastic_launched():
     distributed.init_process_group()
     model, sampler = nn.parallel.DistributedDataParallel(model), DistributedSampler(data)
 loader = DataLoader(data, batch_size=32, shuffle=sampler is None, sampler=sampler, generator=torch.Generator())
-optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
+optimizer = torch.optim.AdamW(model.parameters(), lr=p2pnode.setting("lr", 0.003))
 
 
 def evaluate(model: nn.Module) -> dict[str, torch.Tensor]:

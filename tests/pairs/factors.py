@@ -34,8 +34,9 @@ SUPPLIED = {
     "task": ("own_code.py:split", "own_code.py:unsplit", "regression"),
     "data_dir": ("data",),
     "start": ("start",),
+    "setting": ("lr=0.02",),
 }
-"""The values of the settings without an example. Each of `RECIPES` has a search of its own."""
+"""The values of the settings without an example that a row can hold. Each of `RECIPES` has a search of its own."""
 
 OF_THE_TESTNET = {
     "byzantine": 1,

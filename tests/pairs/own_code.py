@@ -34,7 +34,7 @@ def train(balanced):
     own = torch.as_tensor(p2pnode.shard(labels))[3 * int(os.environ["P2PNODE_INDEX"]) :]  # sites differ in size
     features, labels, module = features[own], labels[own], model()
     loss = p2pnode.balance(labels)[1] if balanced else nn.functional.cross_entropy
-    optimizer = torch.optim.Adam(module.parameters(), lr=0.05)
+    optimizer = torch.optim.Adam(module.parameters(), lr=p2pnode.setting("lr", 0.05))
 
     def evaluate(trained):
         return {"loss": nn.functional.cross_entropy(trained(held_out), truth)}

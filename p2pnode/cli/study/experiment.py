@@ -42,8 +42,9 @@ def experiment(
 ) -> None:
     """Run a grid of trials, and summarize them in a table, a heat map and curves.
 
-    Trials are simulated; --engine testnet runs real processes. --engine server sets
-    server = true: one trusted server replaces the protocol, as in most papers.
+    Trials are simulated; --engine testnet runs real processes, as a file with a script
+    always does. --engine server sets server = true: one trusted server replaces the
+    protocol, as in most papers.
 
     Results are kept, so the same command resumes an interrupted experiment, and runs
     only new trials of a changed file. Exit code 1 if a trial failed.
@@ -65,6 +66,14 @@ def experiment(
     overrides: dict[str, object] = {"data_dir": None if data_dir is None else str(data_dir), "device": device}
     overrides["server"] = True if engine == "server" else None
     planned = grid.read(file, {key: value for key, value in overrides.items() if value is not None})
+    if any(trial.script for trial in planned.trials):
+        if engine == "ray":
+            raise ConfigError(
+                "--engine ray: the trials of a script run as testnets on this machine",
+                remedy="leave the option out",
+                code="experiment.script-not-simulated",
+            )
+        engine = "testnet"
     for trial in planned.trials:
         if engine != "testnet":
             SIMULATED.require(choose(**trial.options))
@@ -116,12 +125,14 @@ def _with_worst_attacks(
 
 def _run_trials(planned: Experiment, store: Store, engine: str, workers: int, *, quiet: bool) -> None:
     """Run the trials that have no result yet. After a signal, finished results are kept."""
-    from p2pnode.testbed.experiments.engine import local, run_trials
+    from p2pnode.cli.study.testnet import plan_script
+    from p2pnode.testbed.experiments.engine import Engine, local, run_trials
     from p2pnode.testbed.experiments.progress import ProgressDisplay
     from p2pnode.testbed.experiments.ray_engine import on_ray
     from p2pnode.testbed.experiments.testnet_engine import on_testnets
 
-    engines = {"local": local, "ray": on_ray, "server": local, "testnet": on_testnets}
+    real = partial(on_testnets, plan_script=plan_script)
+    engines: dict[str, Engine] = {"local": local, "ray": on_ray, "server": local, "testnet": real}
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         with ProgressDisplay(people, planned, quiet=quiet) as watch:

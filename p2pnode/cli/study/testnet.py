@@ -28,6 +28,7 @@ from p2pnode.cli.rendering.progress import Progress
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.cli.study.testnet_notes import Notes
 from p2pnode.config.settings.declaration import Choices, Tell
+from p2pnode.config.settings.table import OPTIONS, choose
 from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.extensions.user_code import is_code_reference
@@ -52,6 +53,7 @@ from p2pnode.testbed.attacks.registry import (
 from p2pnode.training.tasks.registry import TASKS
 
 if TYPE_CHECKING:
+    from p2pnode.testbed.simulation.trial import Trial
     from p2pnode.testbed.testnet.perturbations import Perturbations
     from p2pnode.testbed.testnet.provider import Provider
     from p2pnode.testbed.testnet.testnet import TestnetConfig
@@ -255,6 +257,15 @@ def _print_results(summary: SummaryJson, folder: Path) -> None:
     answer.print(testnet_view.closing(summary, NetworkFolder(folder).summary), soft_wrap=True)
     if estimates is not None:
         print_notes(estimates)
+
+
+def plan_script(trial: Trial, out: Path) -> TestnetConfig:
+    """Returns the testnet that this command would run for the script of an experiment's trial."""
+    stated = {name: getattr(trial, name, None) for name in OPTIONS.keys() - {"task"}} | {"steps": trial.steps or None}
+    chosen = choose(**{name: value for name, value in stated.items() if value is not None}, **trial.options)
+    committee = TestnetNodes(trial.nodes, trial.byzantine, trial.f, ",".join(trial.attack) or None)
+    machines = Machines(device=trial.device)
+    return _plan(out, committee, chosen, Data(), None, None, trial.script or (), machines, Notes().tell)
 
 
 def _plan(

@@ -18,9 +18,11 @@
 
 Each `[[also]]` table adds a cell: the base with these settings. The value `"default"` omits a key, so that the recipe's
 or the task's own value applies. Further choices of a recipe vary like other keys: `options.gather = ["all", "quorum"]`.
+So do the settings of a script: `setting.lr = [0.01, 0.1]`.
 """
 
 import json
+import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cache
@@ -33,6 +35,7 @@ from typing import Annotated, Any
 from pydantic import Field, create_model
 
 from p2pnode.aggregation import registry as rules
+from p2pnode.config import script_settings
 from p2pnode.config.alternatives import naming_alternatives
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.config.recipe_templates import RECIPES
@@ -43,6 +46,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Refusal
 from p2pnode.legacy.formats import SETTINGS
+from p2pnode.node.task_code import script_file
 from p2pnode.protocols.broadcasts.kinds import BROADCASTS
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.system.user_files import read_toml
@@ -92,6 +96,7 @@ _SETTING = {
 _SCHEDULES = (RUSHING_SCHEDULE, *SCHEDULES)
 
 _OPTIONS = "options"
+_TABLES = (_OPTIONS, "setting")
 _SEED = "seed"
 
 Choices = dict[str, Any]
@@ -139,6 +144,9 @@ class TrialSettings(_Shared):
 
     Args:
         task: a built-in task, a plug-in's, or your own as `FILE.py:NAME`.
+        script: in place of a task, the command of your script, such as `python train.py`. Its trials run as testnets,
+            by default in `consensus`.
+        setting: the values that the script reads by `p2pnode.setting`, such as `setting.lr`.
         recipe: the exchanges of a step.
         nodes: n. The data are split among all of them.
         byzantine: number of Byzantine nodes, if there is an attack. They collude.
@@ -159,6 +167,8 @@ class TrialSettings(_Shared):
     """
 
     task: str = Field("digits", description="choose one that `p2pnode list tasks` shows")
+    script: str | None = Field(None, description='write one command, such as "python train.py"')
+    setting: script_settings.Values | None = Field(None, description=script_settings.REMEDY)
     recipe: str = Field("trimmed", description="choose one that `p2pnode list recipes` shows")
     nodes: Annotated[int, Field(ge=1, le=MEMBERS_MAX)] = Field(7, description=f"choose from 1 to {MEMBERS_MAX}")
     byzantine: Annotated[int, Field(ge=0)] = Field(0, description="choose a number of Byzantine nodes, from 0")
@@ -181,7 +191,9 @@ class TrialSettings(_Shared):
         Raises:
             ConfigError: if a name is unknown, n and f form no committee, or no theorem covers the settings.
         """
-        attack = _items_of(self.attack)
+        if self.script is not None and "recipe" not in self.model_fields_set:
+            return self.model_copy(update={"recipe": "consensus"}).trial()
+        attack, script = _items_of(self.attack), self._command()
         task = defaults_of(self.task)
         byzantine = self.byzantine if attack else 0
         f = self._tolerated()
@@ -208,6 +220,9 @@ class TrialSettings(_Shared):
             require_server_settings(self.recipe, exchange | options)
             require_server_attacks(self._named_attacks)
         require_compatible(chosen)
+        if script:
+            facts = declaration.Facts(source="script", loop=True, shards=True)
+            require_compatible(chosen | {"task": self.task, "data_dir": self.data_dir, "facts": facts})
         if is_code_reference(self.task) and own(self.task).optimiser is not None:
             require_compatible(chosen | {"task": self.task, "facts": declaration.Facts(own_optimiser=True)})
         is_baseline = self._averages and not chosen.secure_aggregation and (byzantine > f or (f and not chosen.rounds))
@@ -229,7 +244,37 @@ class TrialSettings(_Shared):
             "data_dir": None if self.data_dir is None else Path(self.data_dir).resolve(),
             "evaluate_every": self.evaluate_every or max(1, steps // CURVE_POINTS),
         }
+        if script:
+            values |= {"task": Path(script_file(script) or "").name, "script": script, "steps": chosen.steps or 0}
         return Trial(**values)
+
+    def _command(self) -> tuple[str, ...]:
+        """Returns the words of the script's command, or none for a task."""
+        if self.script is None:
+            if self.setting is not None:
+                raise ConfigError(
+                    f"setting.{min(self.setting)}: only a script reads it",
+                    remedy='add script = "python train.py", or remove it',
+                    code="experiment.setting-without-script",
+                )
+            return ()
+        try:
+            words = tuple(shlex.split(self.script))
+        except ValueError:
+            words = ()
+        if script_file(words) is None:  # Without its file, a changed script would get the results of the earlier one.
+            raise ConfigError(
+                f"script = {self.script!r}: it is no command with a Python file",
+                remedy='write it as in a shell, such as "python train.py"',
+                code="experiment.script-without-file",
+            )
+        if self.server or self.beyond_the_bound or WORST in _items_of(self.attack):
+            raise ConfigError(
+                f"script: real nodes run it, and they have no server, no beyond_the_bound and no attack {WORST}",
+                remedy="remove that setting, or give a task in place of the script",
+                code="experiment.script-not-simulated",
+            )
+        return words
 
     @property
     def _named_attacks(self) -> list[str]:
@@ -600,7 +645,7 @@ class _Reader:
         return ", ".join([*parts, f"{len(self._seeds)} seed{'s' if len(self._seeds) > 1 else ''}"])
 
     def _trial(self, settings: Choices) -> Trial:
-        table: dict[str, Any] = {_OPTIONS: {}}
+        table: dict[str, Any] = {}
         for key, value in settings.items():
             if value == OMITTED:
                 continue
@@ -610,8 +655,9 @@ class _Reader:
                     remedy=f"remove it, or run `p2pnode testnet` with {OPTIONS[key].flag}",
                     code="experiment.setting-not-simulated",
                 )
-            if key.startswith(f"{_OPTIONS}.") and isinstance(table[_OPTIONS], dict):
-                table[_OPTIONS][key.removeprefix(f"{_OPTIONS}.")] = value
+            name, _, inner = key.partition(".")
+            if name in _TABLES and inner and isinstance(table.setdefault(name, {}), dict):
+                table[name][inner] = value
             else:
                 table[key] = value
         has_list = any(isinstance(value, list) for value in self._base.values())
@@ -625,16 +671,19 @@ def _effective(key: str, trial: Trial) -> object:
         return ",".join(trial.attack) or NO_ATTACK
     if key == "server":
         return bool(trial.server)
-    value = trial.options.get(shown(key)) if key.startswith(f"{_OPTIONS}.") else getattr(trial, key)
-    return OMITTED if value is None else value
+    if key == "script" and trial.script:
+        return shlex.join(trial.script)
+    name, _, inner = key.partition(".")
+    value = (getattr(trial, name) or {}).get(inner) if inner else getattr(trial, key)
+    return OMITTED if value is None or (key == "steps" and not value) else value
 
 
 def _flat(table: Mapping[str, object]) -> Choices:
-    """The table with keys such as `options.gather` in place of the table `options`."""
+    """The table with keys such as `options.gather` in place of the tables `options` and `setting`."""
     flat: Choices = {}
     for key, value in table.items():
-        if key == _OPTIONS and isinstance(value, dict):
-            flat |= {f"{_OPTIONS}.{name}": inner for name, inner in value.items()}
+        if key in _TABLES and isinstance(value, dict):
+            flat |= {f"{key}.{name}": inner for name, inner in value.items()}
         else:
             flat[key] = value
     return flat

@@ -52,14 +52,14 @@ class ProgressDisplay:
         """Update the display after an event of one of the trials."""
         trial = trials[event.index]
         if self._all is None:
-            self._all = self._bars.add_task("", total=sum(trial.steps for trial in trials))
+            self._all = self._bars.add_task("", total=sum(trial.steps for trial in trials) or None)
         if isinstance(event, TrialStarted):
             label = Text(self._labels[key_of(trial)]).markup
-            self._running[event.index] = self._bars.add_task(f"  {label}", total=trial.steps)
+            self._running[event.index] = self._bars.add_task(f"  {label}", total=trial.steps or None)
         elif isinstance(event, TrialProgress):
             self._count(event.index, event.step)
         else:
-            self._count(event.index, trial.steps)
+            self._count(event.index, trial.steps or self._steps.get(event.index, 0))
             self._finished += 1
             self._failed += event.error is not None
             if (bar := self._running.pop(event.index, None)) is not None:
@@ -68,8 +68,9 @@ class ProgressDisplay:
         self._bars.update(self._all, completed=sum(self._steps.values()), description=f"{summary}; steps")
         if self._bars.disable and time.monotonic() - self._printed >= _LINE_EVERY_S:
             self._printed = time.monotonic()
-            share = sum(self._steps.values()) / sum(trial.steps for trial in trials)
-            self._console.print(f"{summary}, {share:.0%} of all steps", highlight=False)
+            if all(trial.steps for trial in trials):  # A script may choose its own.
+                summary += f", {sum(self._steps.values()) / sum(trial.steps for trial in trials):.0%} of all steps"
+            self._console.print(summary, highlight=False)
 
     def _count(self, index: int, step: int) -> None:
         self._steps[index] = step

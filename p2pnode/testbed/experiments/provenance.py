@@ -18,6 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover
 from p2pnode.extensions.user_code import is_code_reference, package_root
 from p2pnode.legacy.upgrades import REVISION
+from p2pnode.node.task_code import script_file
 from p2pnode.system.user_files import with_line_feeds
 from p2pnode.testbed.attacks import registry as attacks
 from p2pnode.testbed.simulation.trial import Trial
@@ -51,9 +52,11 @@ def provenance(trial: Trial) -> dict[str, str]:
 
 
 def foreign_code(trial: Trial) -> dict[str, str]:
-    """Returns the file or module of each task, rule and attack of the trial that is the user's own, or a plug-in's."""
+    """Returns the file or module of the trial's script, and of each own or plug-in task, rule and attack."""
     given = (trial.task, (trial.rule or "").rpartition("+")[2], *trial.attack)
     found = {name: name.rpartition(":")[0] for name in given if is_code_reference(name)}
+    if file := script_file(trial.script or ()):
+        found["script"] = file
     names = " ".join((trial.task, trial.recipe, trial.rule or "", *trial.attack))
     for group in (tasks.GROUP, rules.GROUP, attacks.PLUGINS):
         found |= {f"{group} {name}": point.module for name, point in discover(group).items() if name in names}

@@ -5,6 +5,7 @@ import math
 import time
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -26,12 +27,20 @@ STALL_S = 120.0
 """Time without a step of any honest node after which the trial fails."""
 
 
-def on_testnets(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Generator[Event]:
-    """`Engine`: run one testnet at a time."""
-    return local(trials, on_testnet, 1)
+type Planner = Callable[[Trial, Path], TestnetConfig]
+"""Returns the testnet of a trial, in this folder."""
 
 
-def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None) -> Outcome:
+def on_testnets(
+    trials: Sequence[Trial], perform: Perform, workers: int = 0, plan_script: Planner | None = None
+) -> Generator[Event]:
+    """`Engine`: run one testnet at a time. Trials of a script need `plan_script`, a function of a module."""
+    return local(trials, partial(on_testnet, plan_script=plan_script), 1)
+
+
+def on_testnet(
+    trial: Trial, progress: Callable[[int, int], None] | None = None, plan_script: Planner | None = None
+) -> Outcome:
     """Run a trial on a testnet, in place of `p2pnode.testbed.simulation.trial.perform`.
 
     The outcome depends on the order of messages, and so varies. The trial's schedule does not apply, and it has no
@@ -50,7 +59,9 @@ def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None)
     began = time.monotonic()
     with TemporaryDirectory(prefix="p2pnode-") as folder:
         net = Path(folder) / "net"
-        summary = asyncio.run(_run(_plan(trial, net), progress))
+        plan = plan_script if trial.script else _plan
+        assert plan is not None
+        summary = asyncio.run(_run(plan(trial, net), progress))
         models = [load_file(net / node["name"] / "checkpoint.safetensors")["model"] for node in summary["honest"]]
     return Outcome(
         {node["name"]: _or_nan(node["accuracy"]) for node in summary["honest"]},

@@ -46,6 +46,9 @@ class Trial:
         evaluate_samples: test samples for each point; None for all.
         server: whether a trusted server aggregates in place of the protocol; see `p2pnode.testbed.simulation.server`.
         candidate: whether a search needs only the final scores. It then runs in the harness if that gives the same.
+        script: the command of the user's script, which only real nodes can run. `task` is then the name of its file,
+            and 0 `steps` leave the number of rounds to the script.
+        setting: the values that this script reads by `p2pnode.setting`.
     """
 
     task: str
@@ -81,6 +84,8 @@ class Trial:
     noise_multiplier: float | None = None
     server: bool | None = None
     candidate: bool | None = None
+    script: tuple[str, ...] | None = None
+    setting: Mapping[str, Any] | None = field(default=None, hash=False)
 
     def as_candidate(self) -> Trial:
         """Returns the trial as a search runs it."""

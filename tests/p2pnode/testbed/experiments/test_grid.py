@@ -7,6 +7,7 @@ import pytest
 
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.grid import TRIALS_MAX, TrialSettings, canonical, key_of, read
+from p2pnode.testbed.experiments.provenance import provenance
 from tests.raising import raises
 from tests.trials import RULES, experiment
 
@@ -239,3 +240,39 @@ def test_every_example_is_valid_and_named_like_its_file(file, tmp_path):
 def test_trial_balances_by_default_unless_it_refuses(chosen, balances):
     settings = {"task": "digits", "recipe": "consensus", "nodes": 5, "f": 1, "alpha": 0.5, **chosen}
     assert TrialSettings.model_validate(settings).trial().training().balance == balances
+
+
+SWEEP = 'name = "rates"\n[base]\nscript = "python train.py --data a"\nnodes = 2\nsetting.epochs = 2\n'
+
+
+def test_grid_varies_the_settings_of_a_script(tmp_path):
+    found = experiment(tmp_path, SWEEP + '[grid]\nsetting.lr = [0.1, "default"]\n[reference]\nsetting.epochs = 1\n')
+    assert [trial.setting for trial in found.trials] == [{"epochs": 2, "lr": 0.1}, {"epochs": 2}, {"epochs": 1}]
+    assert [cell.label for cell in found.cells] == ["setting.lr 0.1", "setting.lr default", "setting.epochs 1"]
+    assert {trial.script for trial in found.trials} == {("python", "train.py", "--data", "a")}
+    assert found.setting.startswith("train.py, consensus, ")
+    assert "steps" not in found.setting
+
+
+def test_trial_of_a_changed_script_has_another_key(tmp_path):
+    keys = set()
+    for text in ("a = 1", "a = 2"):
+        (file := tmp_path / f"{text[-1]}/train.py").parent.mkdir()
+        file.write_text(text)
+        keys.add(provenance(TrialSettings(script=f"python {file}").trial())["script"])
+    assert len(keys) == 2
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        (SWEEP + "lr = 0.1", "a script has its own"),
+        (SWEEP + 'task = "mnist"\ndata_dir = "."', "a script has its own"),
+        (SWEEP + "server = true", "real nodes run it"),
+        (SWEEP + 'setting.data = "a/b"', "Paths and secrets"),
+        (SWEEP.replace("train.py", "'"), "no command with a Python file"),
+        ('name = "x"\n[base]\nsetting.lr = 0.1', "only a script reads it"),
+    ],
+)
+def test_experiment_refuses_what_would_not_reach_the_script(tmp_path, text, cause):
+    assert cause in refusal(tmp_path, text)
