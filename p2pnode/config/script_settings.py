@@ -56,11 +56,11 @@ def parse(text: str) -> dict[str, Value]:
 
 def require_valid(name: str, value: object, source: str) -> None:
     """Raises `ConfigError` unless a genesis can state this setting. The error begins with `source`."""
-    try:
-        _VALUES.validate_python({name: value})
-    except ValidationError:
-        text = f"{one_line(source)}: it is no name with a plain value, such as lr=0.03"
-        raise ConfigError(text, remedy=REMEDY, code="setting.invalid") from None
+    with suppress(ValidationError):
+        if type(_VALUES.validate_python({name: value})[name]) is type(value):  # A huge integer would become a float.
+            return
+    text = f"{one_line(source)}: it is no name with a plain value, such as lr=0.03"
+    raise ConfigError(text, remedy=REMEDY, code="setting.invalid")
 
 
 def as_text(values: Mapping[str, Value], separator: str = ", ") -> str:

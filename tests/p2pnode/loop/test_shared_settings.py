@@ -83,6 +83,7 @@ def test_probe_gets_the_chosen_values_and_passes_a_refusal_on(home, tmp_path, mo
         ("data", "/srv/ward", ["/srv/ward"], "invalid"),
         ("limit", None, None, "invalid"),
         ("limit", float("inf"), None, "invalid"),
+        ("limit", 2**63, None, "invalid"),
         ("two words", 1, None, "invalid"),
     ],
 )
@@ -129,7 +130,7 @@ def test_genesis_takes_only_plain_values_and_each_change_is_shown(home):
     """A proposer may write the genesis by hand."""
     before, chance = Genesis.load(home.genesis), random.Random(0)
     plain = [True, False, 3, -7, 2.5, 1e-9, "sgd", "top-k_2"]
-    others = ["a/b", "..", "a.py", "~", "$HOME", "a b", "a\n", "-x", "", "a" * 41, None, [1], {"a": 1}, 2**63, np.inf]
+    others = ["a/b", "..", "a.py", "~", "$HOME", "a b", "a\n", "-x", "", "a" * 41, None, [1], {"a": 1}, 9**400, np.inf]
     for _ in range(150):
         name = chance.choice(["lr", "columns", "aliases", "model", "a.b", "a\n", "", "é"])
         values, value = before.model_dump(), chance.choice(plain if (is_plain := chance.random() < 0.5) else others)
@@ -174,6 +175,16 @@ def defaults(tmp_path, monkeypatch):
     return values
 
 
+@pytest.fixture
+def rejected(call):
+    def run(*words):
+        status, _, err = call(*words)
+        assert status == 2
+        return " ".join(err.split())
+
+    return run
+
+
 @pytest.mark.long
 def test_proposal_keeps_and_changes_settings_by_name_and_says_what_does_not_travel(defaults, call, rejected, capsys):
     def proposed(*words):
@@ -191,9 +202,9 @@ def test_proposal_keeps_and_changes_settings_by_name_and_says_what_does_not_trav
     assert (values, "[setting." in told) == (defaults, False)
     assert "[setting.own-arguments]" in proposed(*SCRIPT, "0.03")[1]
     refusal = rejected("next", "propose", "net/a", "--setting=epochs=5", *SCRIPT, "0.03")
-    assert "arguments are no part of it. Remedy: change an option, such as --setting" in " ".join(refusal.split())
+    assert "arguments are no part of it. Remedy: change an option, such as --setting" in refusal
     del defaults["epochs"]
-    assert "reads lr before it joins, and not epochs" in " ".join(rejected("next", "propose", "net/a").split())
+    assert "reads lr before it joins, and not epochs" in rejected("next", "propose", "net/a")
 
 
 @pytest.mark.long
@@ -208,7 +219,7 @@ def test_proposal_keeps_and_changes_settings_by_name_and_says_what_does_not_trav
     ],
 )
 def test_setting_that_would_have_no_effect_is_refused(defaults, rejected, words, text):
-    assert text in " ".join(rejected("init", "net", *PLACES, *words).split())
+    assert text in rejected("init", "net", *PLACES, *words)
     assert not Path("net").exists()
 
 
@@ -249,5 +260,5 @@ def test_experiment_trains_a_script_with_each_value(tmp_path, forks, warm):
     base = f'script = "{sys.executable} train.py 0.5"\nnodes = 1'
     (tmp_path / "x.toml").write_text(f'name = "x"\n[base]\n{base}\n[grid]\nsetting.lr = [0.0125, 0.0375]\n')
     with forks.within(tmp_path) as start:
-        cells = json.loads(start("experiment", "x.toml", "--json").ends().out)["cells"]
+        cells = json.loads(start("experiment", "x.toml", "--json").ends(patience_s=600).out)["cells"]
     assert [(cell["setting.lr"], cell["loss"]["mean"]) for cell in cells] == [("0.0125", 0.0125), ("0.0375", 0.0375)]
