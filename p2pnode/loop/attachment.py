@@ -86,11 +86,11 @@ def attach(
             names.
         evaluate: This function scores the network's model on this site's held-out data.
             It takes the model, and returns numbers by name. One must be "loss", and "samples" may give the number of
-            samples; 0 means no score. All ranks call it, in evaluation mode and without gradients. In `consensus`,
-            they do so at the start, every `Network.score_every` rounds and a few times at the end, and the members get
-            the scores. The other recipes call it about ten times on the way, at most every `evaluate_every` steps and
-            at least every 1,000 optimizer steps. At the end they score the initial and the final model. Their scores
-            stay here.
+            samples; 0 means no score. All ranks call it, in evaluation mode and without gradients. It may tune the
+            model with an optimizer of its own, whose steps are then undone. In `consensus`, it runs at the start, every
+            `Network.score_every` rounds and a few times at the end, and the members get the scores. The other recipes
+            call it about ten times on the way, at most every `evaluate_every` steps and at least every 1,000 optimizer
+            steps. At the end they score the initial and the final model. Their scores stay here.
         keep_best: If this is true, a new network gets `--keep-best`, and ends with its best model. That needs scores.
         patience: A new network stops after this many optimizer steps without a better score, and keeps its best model.
         unfreeze: Name the frozen layers that the loop will unfreeze, or give True for all. A new network exchanges them

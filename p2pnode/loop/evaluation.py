@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -11,6 +11,7 @@ from typing import Any, SupportsFloat
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from p2pnode.arrays import scratch
 from p2pnode.errors import ConfigError
@@ -19,6 +20,7 @@ from p2pnode.findings import Finding
 from p2pnode.loop import hooks
 from p2pnode.loop.distributed.ranks import Ranks, saying_if_late
 from p2pnode.loop.site import Position, State
+from p2pnode.loop.steps import Attached, held
 from p2pnode.loop.weights.live_model import LiveModel, marks_of
 from p2pnode.loop.weights.snapshot import Snapshot
 from p2pnode.node.rounds.scores.claims import Score
@@ -46,11 +48,19 @@ Running statistics have fewer numbers. Larger buffers, such as quantized weights
 _FORM = 'return numbers by name, such as {"loss": 0.31, "accuracy": 0.9}'
 
 
+def steps_in_evaluate() -> ConfigError:
+    return ConfigError(
+        "evaluate: it takes a step of the training loop, which cannot be undone",
+        remedy="tune the model there with an optimizer of its own, and without network.step, or tune a copy",
+        code="evaluate.steps-the-loop",
+    )
+
+
 def measure(evaluate: Evaluate, module: nn.Module) -> Score | None:
     """Calls the script's `evaluate` on the module, in evaluation mode and without gradients, and returns its score.
 
-    The result is None if the function returns None. The layers' modes, small buffers and random generators are restored
-    afterwards.
+    The result is None if the function returns None. The layers' modes, gradients, small buffers and random generators
+    are restored afterwards.
 
     Raises:
         ConfigError: The function raises an exception, or returns no loss.
@@ -59,6 +69,8 @@ def measure(evaluate: Evaluate, module: nn.Module) -> Score | None:
         with _undisturbed(module), torch.no_grad():
             found = evaluate(set_mode(module, training=False))
     except Exception as error:
+        if isinstance(error, ConfigError) and error.code == steps_in_evaluate().code:
+            raise
         raise ConfigError(
             f"evaluate: it fails: {describe_error(error)}",
             remedy="let it take the model; if it needs gradients, use torch.enable_grad() in it",
@@ -129,15 +141,19 @@ def _may_be_state(buffer: Tensor) -> bool:
 
 @contextmanager
 def _undisturbed(module: nn.Module) -> Iterator[None]:
-    """Restores the layers' training modes, the small buffers and the global random generators when this context
-    ends.
-    """
+    """Restores the layers' modes, gradients and small buffers, and the random generators, when this context ends."""
+    gradients = [(parameter, parameter.grad) for parameter in nn.Module.parameters(module)]
+    for parameter, _ in gradients:
+        parameter.grad = None
     buffers = [(buffer, buffer.detach().clone()) for buffer in nn.Module.buffers(module) if _may_be_state(buffer)]
     try:
         # An evaluation may draw on another GPU than the model's. Reading a generator does not occupy its GPU.
         with kept_modes(module), restored_generators(started_gpus()):
             yield
     finally:
+        for parameter, gradient in gradients:
+            with suppress(RuntimeError):  # The function has cast or moved the model.
+                parameter.grad = gradient
         for buffer, before in buffers:
             # On a GPU, the copy costs less than the wait for a comparison.
             if buffer.shape == before.shape and not (buffer.is_cpu and before.is_cpu and buffer.equal(before)):
@@ -145,6 +161,27 @@ def _undisturbed(module: nn.Module) -> Iterator[None]:
                     buffer.data.copy_(before)
         # Autocast's cache would give the next training pass weights without gradients.
         torch.clear_autocast_cache()
+
+
+class _Tuning:
+    """Listens to `hooks.on_optimizers` during an evaluation, and copies the weights that an optimizer will change."""
+
+    def __init__(self, model: LiveModel, attached: Attached) -> None:
+        self._model, self._attached = model, attached
+        self._uncopied = set(nn.Module.parameters(model.module))
+        self.copies: list[Snapshot] = []
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        if self._attached is not None and optimizer is self._attached():
+            raise steps_in_evaluate()
+        if tuned := [each for each in held(optimizer) if each in self._uncopied]:
+            self._uncopied.difference_update(tuned)
+            self.copies.append(self._model.snapshot(tuned))
+
+    def _ignore(self, *_: object) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    after_step = around_scaled_step = around_averaging = _ignore
 
 
 def _lost_score(error: ConfigError) -> Finding:
@@ -170,8 +207,14 @@ class Evaluator:
     """
 
     def __init__(
-        self, evaluate: Evaluate | None, model: LiveModel, ranks: Ranks, warn: Callable[[Finding], None]
+        self,
+        evaluate: Evaluate | None,
+        model: LiveModel,
+        attached: Attached,
+        ranks: Ranks,
+        warn: Callable[[Finding], None],
     ) -> None:
+        self._attached = attached
         self._evaluate, self._model, self._ranks, self._warn = evaluate, model, ranks, warn
         self.running: Position | None = None
         self.latest: Score | None = None
@@ -263,8 +306,10 @@ class Evaluator:
             )
         self.running, score, error, exchanged = position, None, None, self._model.exchanged
         before, marks = self._model.snapshot(exchanged if self._may_write else []), marks_of(exchanged)
+        tuning = _Tuning(self._model, self._attached)
         try:
-            score = (measure_final if position.final else measure)(self._evaluate, self._model.module)
+            with hooks.on_optimizers(tuning):
+                score = (measure_final if position.final else measure)(self._evaluate, self._model.module)
             score = self.accepted(score, position.round, on_the_way=bool(position.common and not position.final))
         except ConfigError as failure:
             error = failure
@@ -273,7 +318,8 @@ class Evaluator:
             self._model.shards.reshard()
             # A constraint in `forward` writes weights. The next call copies them only if this one wrote or failed.
             self._may_write = error is not None or marks != marks_of(exchanged)
-            before.restore()
+            for copy in (*tuning.copies, before):
+                copy.restore()
         with saying_if_late(f"{_ALONE}: {error}") if error and self._model.shards else nullcontext():
             [failed] = self._ranks.numbers(error is not None)
         return score, (

@@ -22,7 +22,7 @@ from p2pnode.loop import balancing, hooks
 from p2pnode.loop.background.resumption import not_resumed
 from p2pnode.loop.checks import CHECKS, repeats
 from p2pnode.loop.distributed.ranks import RankEnded, Ranks
-from p2pnode.loop.evaluation import Evaluate, Evaluator, downloaded
+from p2pnode.loop.evaluation import Evaluate, Evaluator, downloaded, steps_in_evaluate
 from p2pnode.loop.guesses import copies
 from p2pnode.loop.guesses.unfreezing import Unfreeze, thawed
 from p2pnode.loop.guesses.validation import ValidationDetector
@@ -109,7 +109,7 @@ class AttachSession:
             with model.settled(), thawed(model, options.unfreeze, home, ranks):
                 self._advance(partial(self._open_backend, restored_steps))
                 backend, brought = self.backend, checksum(model.exchanged)
-                self.evaluator = Evaluator(options.evaluate, model, ranks, backend.warn)
+                self.evaluator = Evaluator(options.evaluate, model, self.attached, ranks, backend.warn)
                 with copies.following(model.module, options.copied, home, backend, ranks, model.entry):
                     self._advance(partial(backend.start, self.evaluator.lead if options.evaluate else None), whole=True)
             self._first_round = self.position.round
@@ -133,16 +133,23 @@ class AttachSession:
             listeners = self.swapper.hide, self.step, self._other, self._validation.averaging, self._observer
             self._memories = Memories(replaced=brought != self.changes.outcome)
             self._healer = Healer(model, self.changes, ranks, backend.warn)
-            self._steps = steps = Steps(model.module, self.attached, *listeners, self._memories, self._healer)
+            self._steps = steps = Steps(
+                model.module, self.attached, *listeners, self._memories, self._healer, self._is_evaluating
+            )
             for following in (balancing.attached(), self._validation.following(), hooks.on_optimizers(steps)):
                 cleanup.enter_context(following)
             self._cleanup, self.inside, self.evaluator.entered = cleanup.pop_all(), True, True
+
+    def _is_evaluating(self) -> bool:
+        return self.evaluator.running is not None
 
     def step(self, optimizers: Sequence[Optimizer]) -> None:
         """Counts one optimizer step, and exchanges the model with the peers if that step ends a round.
 
         After the network has finished, it undoes the step instead.
         """
+        if self._is_evaluating():
+            raise steps_in_evaluate()
         if self.position.state != State.TRAINS:
             return self._undo_step()
         self.swapper.hide()

@@ -82,6 +82,7 @@ class Steps:
         observer: It is told of every step of an optimizer of the module, whether that step counts or not.
         memories: It is told before each such step.
         healer: It is told before each such step, and of the scalers of these steps.
+        evaluating: It returns True while the script's `evaluate` runs. Steps in there are none of the run.
     """
 
     def __init__(
@@ -95,7 +96,9 @@ class Steps:
         observer: Observer | None,
         memories: Memories,
         healer: Healer,
+        evaluating: Callable[[], bool] = bool,
     ) -> None:
+        self._evaluating = evaluating
         self._parameters, self._thread = set(nn.Module.parameters(module)), threading.current_thread()
         self._attached, self._before, self._count, self._other = attached, before, count, other
         self._averaging, self._observer, self._memories, self._healer = averaging, observer, memories, healer
@@ -131,6 +134,8 @@ class Steps:
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Notes that an optimizer of the process is about to step, which may happen inside the step of its wrapper."""
+        if self._evaluating():
+            return
         if optimizer is not self._counting:
             if hooks.acts_for(self._thread):
                 self._other(optimizer)
@@ -147,6 +152,8 @@ class Steps:
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Notes that an optimizer has stepped. Of nested steps, only the end of the outermost one can count."""
+        if self._evaluating():
+            return
         if self._observer is not None:
             self._observer.after_step(optimizer)
         if self._nested and optimizer is self._nested[0]:
@@ -163,7 +170,7 @@ class Steps:
     def around_scaled_step(self, scaler: GradScaler, optimizer: Optimizer) -> Iterator[None]:
         """Surrounds `GradScaler.step`, and counts a step of the module's optimizer even if the scaler skips it."""
         ended, plain = self._ended, _unwrapped(optimizer)
-        if not (isinstance(plain, Optimizer) and self._trains(plain)):
+        if self._evaluating() or not (isinstance(plain, Optimizer) and self._trains(plain)):
             yield
             return
         self._healer.follow_scaler(scaler)

@@ -103,6 +103,31 @@ def test_function_may_need_the_block_and_may_fail_later_without_changing_the_tra
     assert ["IndexError" in text for text in warnings_of(scored)] == [False, True]
 
 
+@pytest.mark.parametrize("recipe", [EXACT, {"name": "trimmed"}])
+def test_training_inside_the_function_is_undone_and_no_step_of_the_run(tmp_path, recipe):
+    def tune(module):
+        tuner = torch.optim.SGD([*module[2].parameters(), temperature := torch.ones((), requires_grad=True)], 0.1)
+        with torch.enable_grad():
+            for _ in range(5):
+                tuner.zero_grad()
+                (error(module)["loss"] * temperature).backward()
+                tuner.step()
+        return error(module)
+
+    model = a_model()
+    plain, tuned = (homes_for(model, tmp_path / name, personal="2", **recipe)[0] for name in "ab")
+    (other := Loop(model)).run(plain, personal="2")
+    network = (loop := Loop(model)).run(tuned, personal="2", evaluate=tune)
+    assert torch.equal(loop.vector, other.vector)
+    assert (codes_of(tuned), network.result.loss) == ([], tune(loop.model)["loss"].item())
+
+
+def test_function_that_steps_the_loops_own_optimizer_is_refused(tmp_path):
+    [home], loop = homes_for(model := a_model(), tmp_path), Loop(model)
+    with raises("evaluate.steps-the-loop"), loop.attach(home, evaluate=lambda _: loop.optimizer.step()):
+        loop.train()
+
+
 def test_handed_in_score_is_shared_only_if_it_is_of_the_common_model(tmp_path):
     [home], loop = homes_for(model := a_model(), tmp_path, scoring={"score_every": 2}), Loop(model)
     with loop.attach(home) as network:
