@@ -107,8 +107,9 @@ def fit(
             model takes it as keyword arguments, and the loss gets it as labels.
         home: the node's folder, from `p2pnode init` or `keygen`.
         test: test data, in the same forms. None: the training data.
-        metric: (outputs, labels) of all test data → the quality, a number; higher is better. None: the accuracy, if the
-            loss calls one of torch's for classes. Also an object with update, compute and reset, or a dict of several.
+        metric: (outputs, labels) of all test data → the quality, a number; higher is better, unless its attribute
+            `higher_is_better` is False. None: the accuracy, if the loss calls one of torch's for classes. Also an
+            object with update, compute and reset, or a dict of several.
         shared: whether all nodes have these same data, and train on a part each.
         optimizer: module → a `torch.optim.Optimizer` for the local steps, or a pair of one and its `lr_scheduler`,
             which advances with each step, or by epoch on plateaus. None: SGD with the genesis' momentum and lr.

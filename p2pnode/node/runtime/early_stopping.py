@@ -1,6 +1,7 @@
 """Ends a run by its goal, the test results, instead of by its measure, the training loss."""
 
 import math
+import warnings
 from typing import NamedTuple
 
 from torch import Tensor, nn
@@ -17,12 +18,16 @@ class TestResults(NamedTuple):
     accuracy: float | None
     test_loss: float | None
 
-    @property
-    def goal(self) -> tuple[float, float]:
-        """Higher is better. Numbers that are missing or not finite are worst."""
-        accuracy = self.accuracy if self.accuracy is not None and math.isfinite(self.accuracy) else -math.inf
-        loss = self.test_loss if self.test_loss is not None and math.isfinite(self.test_loss) else math.inf
-        return accuracy, -loss
+
+def _goal(step: Step) -> tuple[float, float]:
+    """Returns the first metric and the test loss so that higher is better. Those that are not finite are worst."""
+    first = -next(iter(step.metrics.values()), math.nan) if step.higher_is_better is False else step.accuracy
+    loss = None if step.test_loss is None else -step.test_loss
+    return _or_worst(first), _or_worst(loss)
+
+
+def _or_worst(number: float | None) -> float:
+    return number if number is not None and math.isfinite(number) else -math.inf
 
 
 class EarlyStopping:
@@ -34,10 +39,13 @@ class EarlyStopping:
         p2pnode.fit(model, …, test=…, on_step=stopping)
         stopping.restore()
 
+    The first metric decides, and then the test loss. A metric may state its direction by the attribute
+    `higher_is_better`. If it does not, and mostly moves with the loss, the callback only asks for that attribute.
+
     Args:
         model: the module that `fit` gets.
-        patience: the number of evaluations without a better one after which the node stops, ≥ 1. `evaluate_every` in
-            node.toml has the steps between two of them.
+        patience: the number of evaluations without a better one after which the node stops, ≥ 1. There is one with
+            each score of the network, and every `evaluate_every` steps of node.toml.
 
     Attributes:
         best: the `step`, `accuracy` and `test_loss` of the best evaluation so far, or None before the first.
@@ -54,7 +62,8 @@ class EarlyStopping:
                 code="option.invalid-patience",
             )
         self.best: TestResults | None = None
-        """Those with the highest accuracy, and among these with the lowest test loss."""
+        self._best_goal = self._last_goal = -math.inf, -math.inf
+        self._agreements = self._contradictions = 0
         self._model = model
         self._patience = patience
         self._since_best = 0
@@ -64,9 +73,17 @@ class EarlyStopping:
         """Look at a step's test results, if it has new ones."""
         if not step.evaluated:
             return
-        results = TestResults(step.step, step.accuracy, step.test_loss)
-        if self.best is None or results.goal > self.best.goal:
-            self.best, self._since_best = results, 0
+        goal, last = _goal(step), self._last_goal
+        self._last_goal, trend = goal, (goal[0] - last[0]) * (goal[1] - last[1])
+        if step.higher_is_better is None and math.isfinite(trend):
+            self._agreements += trend > 0
+            self._contradictions += trend < 0
+        if self.best is None or goal > self._best_goal:
+            self.best, self._best_goal, self._since_best = (
+                TestResults(step.step, step.accuracy, step.test_loss),
+                goal,
+                0,
+            )
             self._weights = {
                 name: each.detach().clone() if isinstance(each, Tensor) else each
                 for name, each in invoke(self._model, "state_dict", keep_vars=True).items()
@@ -74,10 +91,20 @@ class EarlyStopping:
             }
             return
         self._since_best += 1
-        if self._since_best >= self._patience:
+        if self._since_best >= self._patience and not self._may_be_error:
             step.stop()
+
+    @property
+    def _may_be_error(self) -> bool:
+        return self._contradictions > 2 * self._agreements
 
     def restore(self) -> None:
         """Give the model the weights of the best step. Without any evaluation, it keeps its own."""
-        if self.best is not None:
+        if self._may_be_error:
+            warnings.warn(
+                "EarlyStopping: the first metric rises and falls with the test loss, like an error, so the model keeps "
+                "its last weights. Remedy: set `metric.higher_is_better` to False or True",
+                stacklevel=2,
+            )
+        elif self.best is not None:
             invoke(self._model, "load_state_dict", self._weights, strict=False)  # without frozen parameters

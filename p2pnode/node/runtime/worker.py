@@ -5,7 +5,7 @@ import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -63,8 +63,10 @@ class Step:
         step: how many were taken, this one included.
         of: how many there are.
         loss: of the batch of this node's last gradient; None before its first, and with privacy.
-        accuracy, test_loss: of the last evaluation on the way; None before the first.
+        accuracy, test_loss: of the last evaluation; None before the first. There is one whenever the node or the
+            network scores the model, and after the last step.
         metrics: all results of that evaluation by name, such as `perplexity`.
+        higher_is_better: whether that holds for the first of these; None if that metric does not state it.
         evaluated: whether that was after this step.
         stop: ends this node's run early, but not the network's. The node takes part until its peers stop as well, for
             `shutdown_grace_s` at most, and then leaves as after Ctrl-C.
@@ -78,6 +80,7 @@ class Step:
     evaluated: bool = False
     stop: Callable[[], None] = lambda: None
     metrics: Mapping[str, float] = field(default_factory=dict, hash=False)
+    higher_is_better: bool | None = True
 
 
 type OnStep = Callable[[Step], object]
@@ -85,6 +88,11 @@ type OnStep = Callable[[Step], object]
 
 _INITIAL_MODELS: WeakKeyDictionary[Learner, InitialModel] = WeakKeyDictionary()
 """A new learner has the initial weights. That of a loop outlives a change of the network, and has trained ones then."""
+
+
+def _without_error(seen: Evaluation) -> Evaluation:
+    """All readers take a higher `accuracy` for better. So an error is shown only under its own name, as a metric."""
+    return replace(seen, accuracy=math.nan) if seen.higher_is_better is False else seen
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +143,7 @@ class Worker(ABC):
         self.evaluation: Evaluation | None = None
         self.evaluated_step: int | None = None
         """Completed steps of the model of that evaluation."""
+        self._callbacks_evaluation: Evaluation | None = None
         self.enough = False
         """Whether the user's callback asked to stop. It is not called again."""
         self.tally = RunCounts(home, genesis, history, log)
@@ -276,18 +285,30 @@ class Worker(ABC):
         if self._on_step is not None and not self.enough:
             if isinstance(self.trainer, Trainer):
                 self.trainer.take_outcome()  # the callback may read the user's module
-            self._call_back(self._on_step, steps, evaluated=seen is not None)
+            self._call_back(self._on_step, steps, seen or self._evaluate_for_callback(steps))
 
-    def _call_back(self, on_step: OnStep, steps: int, *, evaluated: bool) -> None:
+    def _evaluate_for_callback(self, steps: int) -> Evaluation | None:
+        """The network scores this model only in the next round, and the node scores the last one after the callback."""
+        is_scored = steps == self._steps or (self.scores is not None and self.scores.is_due(steps))
+        if not (is_scored and self._evaluate_every) or self._lacks_test_data:
+            return None
+        with self._phases.during("evaluation"):
+            seen = self.trainer.evaluate(self._config.evaluate_samples, abort=self._stopped)
+        return None if seen is None or self._stopped() else _without_error(seen)
+
+    def _call_back(self, on_step: OnStep, steps: int, seen: Evaluation | None) -> None:
         """Calls the user's callback. `p2pnode.extensions.whereabouts` knows this method by its name."""
-        last = self.evaluation
-        accuracy, loss, metrics = (None, None, {}) if last is None else (last.accuracy, last.loss, last.metrics)
-        batch_loss = self.trainer.batch_loss
-        on_step(Step(steps, self._steps, batch_loss, accuracy, loss, evaluated, self._leave_early, metrics))
+        step = Step(steps, self._steps, self.trainer.batch_loss, None, None, seen is not None, self._leave_early)
+        self._callbacks_evaluation = last = seen or self._callbacks_evaluation
+        if last is not None:
+            step = replace(step, accuracy=last.accuracy, test_loss=last.loss)
+            step = replace(step, metrics=last.metrics, higher_is_better=last.higher_is_better)
+        on_step(step)
 
     def _leave_early(self) -> None:
-        self.enough = True
-        self._log.info("stops early", step=self.model_step)
+        if self.model_step < self._steps:
+            self.enough = True
+            self._log.info("stops early", step=self.model_step)
 
     def finish(self, signed: Signed = lambda: None) -> None:
         """Keep the final model, evaluate it on the whole test set, which runs the user's code, and check it."""
@@ -424,7 +445,7 @@ class Worker(ABC):
     def _note_evaluation(self, steps: int, seen: Evaluation | None) -> Evaluation | None:
         if self._stopped() and seen is not None and not self.trainer.scripted:
             return seen  # It may cover only a part of the data, and must not replace the last whole score.
-        self.evaluation, self.evaluated_step = seen, steps
+        self.evaluation, self.evaluated_step = seen and _without_error(seen), steps
         if self.evaluation is None:
             return None
         if not self._stopped():  # a stopped evaluation covers only part of the data

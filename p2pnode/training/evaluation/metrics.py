@@ -31,7 +31,8 @@ type Metric = _One | Mapping[str, _One]
 """A user's metric is a function of (outputs, labels), a `Streaming` metric, or a mapping of names to several of these.
 
 A function receives the outputs and labels of all test samples, on the CPU. Each metric returns a number, or a mapping
-of names to numbers. The first number measures the model's quality, and a higher value is better.
+of names to numbers. The first number measures the model's quality. A higher value is better, unless its metric has the
+attribute `higher_is_better` with the value False, as the errors of torchmetrics do.
 """
 
 
@@ -43,6 +44,7 @@ class Metrics:
     Attributes:
         parts: the number of parts in which the metric functions received the samples. There are several if the samples
             exceed the memory limit or differ in shape. The results are then means over these parts.
+        higher_is_better: what the first metric states about itself, or None if it states nothing.
     """
 
     def __init__(self, metric: Metric) -> None:
@@ -51,6 +53,8 @@ class Metrics:
         self._streams = {name: each for name, each in self._metrics.items() if isinstance(each, Streaming)}
         self._functions = {name: each for name, each in self._metrics.items() if not isinstance(each, Streaming)}
         self._means: dict[str, dict[str, float]] = {name: {} for name in self._functions}
+        stated = getattr(next(iter(self._metrics.values()), None), "higher_is_better", None)
+        self.higher_is_better = stated if isinstance(stated, bool) else None
         self._kept: list[tuple[Batch, int]] = []
         self._bytes = self._samples = self.parts = 0
         for stream in self._streams.values():

@@ -61,6 +61,8 @@ class Evaluation:
     """This error has `failure` as its message, for a caller that refuses the task. It is None without a failure."""
     like_constant: str = field(default="", compare=False, repr=False)
     """This text says what shows that the model is no better than a constant answer. It is empty if nothing does."""
+    higher_is_better: bool | None = field(default=True, compare=False, repr=False)
+    """This is the direction of the first metric. It is None if the user's metric does not state it."""
 
 
 class Scorer:
@@ -142,7 +144,10 @@ class Scorer:
         averaged = self._metrics is not None and self._metrics.parts > 1
         loss = float(self._total) / self._samples
         failure, constant = str(error or ""), "" if self._watch is None else self._watch.finding()
-        return Evaluation(quality, loss, self._samples, failure, found, averaged, self._metric_only, error, constant)
+        higher = self._metrics is None or self._metrics.higher_is_better
+        return Evaluation(
+            quality, loss, self._samples, failure, found, averaged, self._metric_only, error, constant, higher
+        )
 
     def _add_tokens(self, function: Callable[..., Tensor], outputs: Tensor, labels: Tensor, counted: Tensor) -> None:
         """Adds the negative log-likelihood of a batch's counted tokens to the totals for the perplexity.
