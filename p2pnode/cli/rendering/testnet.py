@@ -48,6 +48,7 @@ def summary(result: SummaryJson, width: int) -> Table:
         f"{result['recipe']} on {result['task']}: {counted(result['nodes'], 'node')}, {byzantine}, f = {result['f']}"
     )
     legend = (
+        "accuracy, loss: on all test data; on the way, a task scores a part\n"
         "used: the share of the steps in which the peers used its update\n"
         "MiB: the traffic out and in, and the peak of the node's memory"
     )
