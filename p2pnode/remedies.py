@@ -7,6 +7,7 @@ _AS_EXPECTED = "if you did not intend this, change your code or the network's se
 
 _ROWS: tuple[tuple[str, ...], ...] = (
     ("run.not-as-set-up", "run.batch-size", "run.changes-dropped", "run.changes-undone", _AS_EXPECTED),
+    ("run.metrics-not-shared", "give those metrics first that the members should see"),
     ("run.left-the-gpu", "correct that error, or choose the CPU as `device` in node.toml"),
     ("run.data", "run.inputs-differ", "run.statistics-differ", "run.sites-differ", _COMPARE),
     (

@@ -177,6 +177,7 @@ _BLOCKS: list[str | list[Row]] = [
             "run.left-the-gpu",
             "your code fails on the GPU that the node found, so it [trains on the CPU](fit.md#on-a-gpu)",
         ),
+        ("run.metrics-not-shared", "this site has more metrics than [the members share](results.md#scores)"),
         ("run.inputs-differ", "the inputs of a member's first BatchNorm layer differ tenfold from the median site's"),
         ("run.data", "run.statistics-differ", "this site's data are doubtful, or they and a peer's are unlike"),
         (

@@ -95,7 +95,8 @@ class _Node:
 
     def rolls_back(self) -> bool:
         """Returns how the sites vote after the last score."""
-        votes = sum(map(wants_back, *map(self._scores_of, (self._steps, self._best.round or 0, 0))))
+        curves = ({step: one.sites[name] for step, one in self.record.rounds.items()} for name in self.names)
+        votes = sum(wants_back(scores, self._best.round or 0) for scores in curves)
         return is_ruined(votes, len(self.names), self._f)
 
     def _scores_of(self, step: int) -> list[Score]:

@@ -29,6 +29,7 @@ _ALWAYS_SHOWN = {
     *("run.waits-for-start", "run.batch-size", "run.fewer-local-steps", "run.model-unchanged"),
     *("run.sites-differ", "run.statistics-differ", "run.changes-undone", "run.changes-dropped"),
     *("run.weight-capped", "run.weights-slow-learning", "run.left-the-gpu", "run.state-reset"),
+    "run.metrics-not-shared",
 }
 """These are the codes of the node's warnings that the caller of `fit` gets even if no console shows the node's log."""
 

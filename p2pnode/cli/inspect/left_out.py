@@ -12,7 +12,7 @@ from typing import cast
 from p2pnode.cli.inspect.site_report import read_results
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
-from p2pnode.node.rounds.scores.claims import Claim, Score, decode, encode, error_name
+from p2pnode.node.rounds.scores.claims import error_name
 from p2pnode.outputs.left_out import AddsJson, ChangeJson, LeftOutJson, OverSitesJson, ValidationJson
 from p2pnode.outputs.result import as_result
 from p2pnode.outputs.scores import ScoreJson, ValidationScoreJson
@@ -115,19 +115,12 @@ def _scores_of(runs: Sequence[Run | None], absent: str) -> _RunScores:
     for name, final, left_out in stated:
         if left_out and left_out["member"] == name:
             if found.validation is None and left_out["own"] is not None:
-                found.validation = _as_claimed(left_out["own"])
+                found.validation = left_out["own"]
                 found.own.add(name)
         elif name not in found.tests and final and (own := final.get("own")) is not None:
-            found.tests[name] = _as_claimed(own)
+            found.tests[name] = own
             found.own.add(name)
     return found
-
-
-def _as_claimed[Scored: (ScoreJson, ValidationScoreJson)](own: Scored) -> Scored:
-    """Returns a site's own score with the names that its metrics would have in a claim, which cuts long ones."""
-    claim = decode(encode(Claim(Score(0.0, metrics=dict.fromkeys(own["metrics"], 0.0)))))
-    assert claim is not None
-    return {**own, "metrics": dict(zip(claim.score.metrics, own["metrics"].values(), strict=False))}
 
 
 def _measures(genesis: Genesis, runs: Iterable[_RunScores]) -> tuple[str, str]:

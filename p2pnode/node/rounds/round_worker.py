@@ -21,7 +21,7 @@ from p2pnode.node.rounds.learning import ROUND, LearningReplica
 from p2pnode.node.rounds.own_weight import OwnWeight
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.replica_config import Features, ReplicaConfig, RoundTerms, SiteOptions
-from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.rounds.scores.claims import METRICS_MAX, Score, shared_names
 from p2pnode.node.rounds.scores.examiner import TrainerExaminer
 from p2pnode.node.rounds.scores.scoreboard import FLATTERING, ROLLED_BACK, Scoreboard, Terms
 from p2pnode.node.rounds.sections.section import AgreedRound
@@ -382,6 +382,13 @@ class RoundWorker(Worker):
 
     def _measured(self, step: int, score: Score) -> None:
         """The trainer has a curve of its own, by `evaluate_every`."""
+        shared = shared_names(score.metrics)
+        if self.scores.shares and (others := [name for name in score.metrics if name not in shared]):
+            self._warn_once(
+                "metrics not shared",
+                f"the members share {METRICS_MAX} metrics beside the loss, so these stay at this site: "
+                f"{', '.join(others)}. Remedy: give those first that the members should see",
+            )
         if isinstance(self._examiner, TrainerExaminer):
             self._tell_invalid_loss(step, self._examiner.latest)
         else:

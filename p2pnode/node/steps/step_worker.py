@@ -364,7 +364,8 @@ class ComputeWorker(Worker):
         if kept.best is None or kept.best == self._steps or last is None:
             return None
         best = as_score(kept.scores[kept.best])
-        return kept.best if best.samples == last.samples and wants_back(last, best, record.initial) else None
+        scores = record.own | {kept.best: best, self._steps: last}
+        return kept.best if best.samples == last.samples and wants_back(scores, kept.best) else None
 
     def _score_final(self) -> Evaluation | None:
         seen = super()._evaluate_final()

@@ -2,9 +2,9 @@
 
 import math
 import struct
-from collections.abc import Collection, Mapping
+import zlib
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Literal, NamedTuple, get_args
 
 from p2pnode.outputs.scores import ScoreJson, ValidationScoreJson
@@ -23,6 +23,9 @@ TRAILER_BYTES = 256
 
 WORST = 2**30
 """The `change` from any loss to one that is not finite."""
+
+_FULL_SAMPLES = 100
+"""A site with fewer test samples states only their share of its `change`."""
 
 Data = Literal["all", "part", "test", "common", "personal", "script"]
 """The data on which a site scores the model that left it out; `docs/reference/sets.md` explains each name."""
@@ -63,7 +66,7 @@ class Score:
 
 
 class Claim(NamedTuple):
-    """What a site states about a model. `change` is that of its loss since the best round, if it knows both.
+    """What a site states about a model. `change` is its `weighted_change` since the best round, if it knows both.
 
     With an invalid score, a `change` of `WORST` states that the site has had valid scores of earlier models.
 
@@ -86,27 +89,49 @@ def error_name(measure: str) -> str:
     return f"SE of {measure}"
 
 
+def shared_names(metrics: Collection[str]) -> list[str]:
+    """Returns the names of the metrics that fit into a trailer, in their order: the accuracy, and the first others."""
+    others = [name for name in metrics if name != "accuracy"][: METRICS_MAX - ("accuracy" in metrics)]
+    return [name for name in metrics if name == "accuracy" or name in others]
+
+
+def _sent_name(name: str) -> str:
+    """Returns the name itself if it fits into a trailer, and otherwise its end behind a checksum of the whole."""
+    whole = name.encode(errors="replace")
+    if name and name.isprintable() and len(whole) <= NAME_BYTES_MAX:
+        return name
+    mark = f"{zlib.crc32(whole):08x}~"
+    return mark + _printable(whole[len(mark) - NAME_BYTES_MAX :])
+
+
+def _printable(text: bytes) -> str:
+    return "".join(filter(str.isprintable, text.decode(errors="ignore")))
+
+
 def encode(claim: Claim | None) -> bytes:
-    """The trailer. It has the first `METRICS_MAX` metrics, and cuts long names."""
+    """Returns the trailer, which has the metrics of `shared_names`."""
     if claim is None:
         return bytes(TRAILER_BYTES)
     score = claim.score
     flags = _SCORED | _HELD_OUT * score.held_out | _COMPARED * (claim.change is not None)
     flags |= _MUCH_WORSE * claim.much_worse
     head = _HEAD.pack(flags, _DATA.index(claim.data), min(score.samples or 0, 2**32 - 1), claim.change or 0, score.loss)
-    metrics = (_METRIC.pack(name.encode(errors="replace"), value) for name, value in score.metrics.items())
-    return (head + b"".join(islice(metrics, METRICS_MAX))).ljust(TRAILER_BYTES, b"\0")
+    metrics = (_METRIC.pack(_sent_name(name).encode(), score.metrics[name]) for name in shared_names(score.metrics))
+    return (head + b"".join(metrics)).ljust(TRAILER_BYTES, b"\0")
 
 
-def decode(trailer: bytes) -> Claim | None:
-    """Any `TRAILER_BYTES` are a claim, or none. So false scores never make an update invalid."""
+def decode(trailer: bytes, known: Iterable[str] = ()) -> Claim | None:
+    """Any `TRAILER_BYTES` are a claim, or none. So false scores never make an update invalid.
+
+    A metric gets its whole name back if that is among the `known` ones.
+    """
     flags, data, samples, changed, loss = _HEAD.unpack_from(trailer)
     if not flags & _SCORED:
         return None
-    metrics = {}
+    metrics, whole = {}, {_sent_name(name): name for name in known}
     for raw, value in _METRIC.iter_unpack(trailer[_HEAD.size :][: METRICS_MAX * _METRIC.size]):
-        if name := "".join(filter(str.isprintable, raw.decode(errors="ignore"))):
-            metrics[name] = value
+        if name := _printable(raw):
+            metrics[whole.get(name, name)] = value
     score = Score(loss, samples or None, metrics, bool(flags & _HELD_OUT))
     compared = max(-WORST, min(changed, WORST)) if flags & _COMPARED else None
     return Claim(score, compared, _DATA[data] if data < len(_DATA) else None, bool(flags & _MUCH_WORSE))
@@ -144,6 +169,16 @@ def change(loss: float, earlier: float) -> int:
         return WORST * (math.isfinite(earlier) - math.isfinite(loss))
     size = abs(loss / 2) + abs(earlier / 2)
     return round(WORST * ((loss / 2 - earlier / 2) / size)) if size else 0
+
+
+def weighted_change(score: Score, earlier: float) -> int:
+    """Returns the `change` that a site states. Two test rows are mostly chance, and must not outweigh six hundred.
+
+    The site weighs its own change, so a false number of samples gains a liar nothing. The sign stays.
+    """
+    whole = change(score.loss, earlier)
+    size = math.ceil(abs(whole) * min(score.samples or _FULL_SAMPLES, _FULL_SAMPLES) / _FULL_SAMPLES)
+    return size if whole > 0 else -size
 
 
 def is_ruined(votes: int, members: int, f: int) -> bool:

@@ -59,6 +59,11 @@ class Record:
         """This site's score of the initial model, if it has one."""
         return self.rounds.get(0, Entry()).own
 
+    @property
+    def own(self) -> dict[int, Score]:
+        """This site's scores by round."""
+        return {step: entry.own for step, entry in self.rounds.items() if entry.own is not None}
+
     def add(self, step: int, entry: Entry, best: int | None) -> None:
         """Notes the scores of a round. The `best` round stays, and so does each one that a verdict compares with."""
         self.rounds[step] = entry

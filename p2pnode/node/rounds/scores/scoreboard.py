@@ -43,13 +43,13 @@ from p2pnode.node.rounds.scores.claims import (
     WORST,
     Claim,
     Score,
-    change,
     compared_changes,
     decode,
     encode,
     has_diverged,
     is_ruined,
     votes_for_rollback,
+    weighted_change,
 )
 from p2pnode.node.rounds.scores.examiner import Examiner, TrainerExaminer
 from p2pnode.node.rounds.scores.record import Entry, Record
@@ -192,6 +192,11 @@ class Scoreboard:
         return self._steps if self.best is None or not self._closed[0] else self.best.round or 0
 
     @property
+    def shares(self) -> bool:
+        """Whether this site sends its scores to the members."""
+        return self._shared and self._terms.shares
+
+    @property
     def keeps_best(self) -> bool:
         return self._terms.keep_best
 
@@ -212,8 +217,12 @@ class Scoreboard:
         return {name: claim.score for name, claim in self._closing_claims().items() if name != self._terms.left_out}
 
     def _closing_claims(self) -> dict[str, Claim]:
-        claims = (decode(row.tobytes()) for row in self._closed[1:].reshape(-1, TRAILER_BYTES))
+        claims = (self._decode(row.tobytes()) for row in self._closed[1:].reshape(-1, TRAILER_BYTES))
         return {name: claim for name, claim in zip(self._names, claims, strict=False) if claim is not None}
+
+    def _decode(self, trailer: bytes) -> Claim | None:
+        own = self.exported or self._own or self.record.initial
+        return decode(trailer, () if own is None else own.metrics)
 
     def is_due(self, step: int) -> bool:
         """Whether this site scores the model after so many rounds."""
@@ -259,7 +268,7 @@ class Scoreboard:
         claim = self.validation if slot.exchange == self._exporting and self._terms.shares else None
         if self._own is not None and self._terms.shares:
             compared = self.best is not None and at_best is not None and at_best[0] == self.best.round
-            claim = Claim(self._own, change(self._own.loss, at_best[1]) if at_best and compared else None)
+            claim = Claim(self._own, weighted_change(self._own, at_best[1]) if at_best and compared else None)
             if not self._own.is_valid and self._had_valid_score():
                 claim = claim._replace(change=WORST)
             if slot.exchange == self._choosing and compared and not self.keeps_best:
@@ -273,7 +282,7 @@ class Scoreboard:
             for member, trailer in trailers.items():
                 self._closed[1:].reshape(-1, TRAILER_BYTES)[member] = np.frombuffer(trailer, np.uint8)
             return False
-        claims = {self._names[member]: claim for member, one in trailers.items() if (claim := decode(one)) is not None}
+        claims = {self._names[member]: claim for member, one in trailers.items() if (claim := self._decode(one))}
         own = self._record(step, {name: claim.score for name, claim in claims.items()})
         counted = [claim for name, claim in claims.items() if name != self._terms.left_out]
         is_best = False
@@ -398,8 +407,7 @@ class Scoreboard:
         return compared_changes(claims, self._voters, self._terms.f)
 
     def _had_valid_score(self) -> bool:
-        earlier = (entry.own for entry in self.record.rounds.values())
-        return self.record.at_best is not None or any(score is not None and score.is_valid for score in earlier)
+        return self.record.at_best is not None or any(score.is_valid for score in self.record.own.values())
 
     def _set_baseline(self, step: int, score: Score | None) -> None:
         """Notes this site's score of the best round's model, with which it compares later models."""
@@ -408,8 +416,9 @@ class Scoreboard:
         self.record.at_best, self._own_at_best = None if score is None else (step, score.loss), score
 
     def _is_much_worse_than_best(self, last: Score) -> bool:
-        initial = self.record.comparable().initial
-        return self._own_at_best is not None and verdicts.wants_back(last, self._own_at_best, initial)
+        if (best := self.best_round) is None or self._own_at_best is None:
+            return False
+        return verdicts.wants_back(self.record.comparable().own | {best: self._own_at_best, self._steps: last}, best)
 
     def _score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         with self._timed():

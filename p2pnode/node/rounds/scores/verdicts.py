@@ -1,4 +1,8 @@
-"""Says if the exported model is bad, by the figures that show it. Verdicts are warnings. Only `wants_back` decides."""
+"""Says if the exported model is bad, by the figures that show it. Verdicts are warnings. Only `wants_back` decides.
+
+A further metric never removes a protection: the loss alone gives a verdict or a vote, and an accuracy can only add one.
+That of a rare outcome hardly falls when the model collapses, so it must excuse nothing.
+"""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,7 +16,7 @@ from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quoru
 from p2pnode.training.learner import ScriptEntry
 
 _FEW_SAMPLES = 50
-"""On fewer test samples, a good model often has no lower loss than the initial one."""
+"""On fewer test samples, a good model often has no lower loss than the initial one. Limits then grow by `_noise`."""
 
 _MUCH = 0.15 * WORST
 """The `change` to a loss that is 35 % higher."""
@@ -20,8 +24,14 @@ _MUCH = 0.15 * WORST
 _OF_THE_GAIN = 0.1
 """A much worse model has also lost this share of the gain since the start. Tiny losses double by chance."""
 
+_STEADY_SCORES = 3
+"""A loss is steady if so many scores lie near the lowest one. It then does not leap by chance, however tiny it is."""
+
+_OVERCONFIDENCE_MAX = 3
+"""Overconfidence raises a loss at most by this factor, and about with the square root of the training's length."""
+
 _SAME_ACCURACY, OTHER_ACCURACY = 0.02, 0.1
-"""Up to the first difference a higher loss is only overconfidence. From the second on, the loss does not matter."""
+"""Beyond the first difference, a much higher loss is no overconfidence. From the second on, any higher loss counts."""
 
 _QUOTED_MAX = 8
 """Peers whose figures a verdict has."""
@@ -114,14 +124,14 @@ def of_own_scores(
         has_rounds: whether the recipe is consensus. The others count steps, and cannot keep the best model.
     """
     unit, shorter = ("round", "--keep-best") if has_rounds else ("step", "fewer --steps")
-    rounds = {step: one.own for step, one in record.rounds.items() if one.own is not None}
-    initial, local, unpooled = rounds.pop(0, None), record.local, record.unpooled
+    scores, initial, local, unpooled = record.own, record.initial, record.local, record.unpooled
     if initial is not None and _have_no_loss(initial, exported):
         if keep_best:
             yield _NO_LOSS
         return
-    step, earlier = _lowest(rounds)
-    fell = earlier is not None and is_much_worse(exported, earlier, initial)
+    step, latest = _lowest(scores), max(scores, default=0)
+    ruined = step > 0 and _is_ruined(exported, latest, scores, step)
+    fell = ruined or (step > 0 and is_much_worse(exported, scores[step], initial))
     lags = local is not None and is_much_worse(exported, local, initial) and _lacks_most(exported, local, initial)
     if unpooled is not None and is_much_worse(exported, unpooled, initial):
         remedy = "name the BatchNorm layers in personal=, or use GroupNorm" if own_code else _COMPARE_DATA
@@ -159,19 +169,24 @@ def of_own_scores(
     found = f"at this site the exported model has {_figures(exported)}"
     if initial is not None and _is_no_better(exported, initial):
         yield ModelVerdict("no better", f"{found}, no better than the initial one with {_figures(initial)}. {cause}")
-    elif fell and earlier is not None:
+    elif ruined:
         yield ModelVerdict(
-            "worse than earlier", f"{found}, much worse than {unit} {step} with {_figures(earlier)}. {cause}"
+            "worse than earlier", f"{found}, much worse than {unit} {step} with {_figures(scores[step])}. {cause}"
         )
     elif lags and local is not None:
         yield ModelVerdict(
             "worse than local", f"{found}, much worse than its local model with {_figures(local)}. {cause}"
         )
-    elif initial is not None and change(exported.loss, initial.loss) > _MUCH:
+    elif fell:
+        since = f"{unit} {step} with {_figures(scores[step])}"
+        yield ModelVerdict(
+            "higher loss", f"{found}. Its loss has slowly risen since {since}, as by overfitting. {cause}"
+        )
+    elif initial is not None and _has_no_lower_loss(exported, initial):
         yield ModelVerdict(
             "higher loss",
-            f"{found}. It is right more often than the initial one with {_figures(initial)}, but its loss is much "
-            "higher. Remedy: do not rely on its probabilities, and compare its accuracy with the share of the "
+            f"{found}. It is right more often than the initial one with {_figures(initial)}, but its loss is no "
+            "lower. Remedy: do not rely on its probabilities, and compare its accuracy with the share of the "
             "commonest class",
         )
 
@@ -188,18 +203,19 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
     """The same by what these peers claim."""
     start = record.rounds[0].sites if 0 in record.rounds else {}
     both = [name for name in exported if name in start and not _have_no_loss(start[name], exported[name])]
-    no_better = sum(_is_no_better(exported[name], start[name]) for name in both)
+    no_better = sum(_has_no_lower_loss(exported[name], start[name]) for name in both)
     if no_better >= one_honest_quorum(f) and no_better > len(both) // 2:
         yield ModelVerdict(
             "no better",
-            "most peers find the exported model no better than the initial one. Remedy: ask them for their verdicts",
+            "by its loss, most peers find the exported model no better than the initial one. Remedy: ask them for "
+            "their verdicts",
         )
         return
     worse = []
     for name, score in exported.items():
-        step, earlier = _lowest({step: one.sites[name] for step, one in record.rounds.items() if name in one.sites})
-        if earlier is not None and is_much_worse(score, earlier, start.get(name)):
-            worse.append(f"{name!r} ({_figures(score)}; in round {step} {_figures(earlier)})")
+        scores = {step: one.sites[name] for step, one in record.rounds.items() if name in one.sites}
+        if (step := _lowest(scores)) and _is_ruined(score, max(scores), scores, step):
+            worse.append(f"{name!r} ({_figures(score)}; in round {step} {_figures(scores[step])})")
     if worse:
         more = f" and {len(worse) - _QUOTED_MAX} more" if worse[_QUOTED_MAX:] else ""
         sites = ", ".join(worse[:_QUOTED_MAX]) + more
@@ -263,9 +279,9 @@ def went_back(last: Score, best: Score, step: int, steps: int) -> ModelVerdict:
     )
 
 
-def _lowest(scores: Mapping[int, Score]) -> tuple[int, Score | None]:
-    usable = [(step, score) for step, score in scores.items() if math.isfinite(score.loss)]
-    return min(usable, key=lambda pair: pair[1].loss) if usable else (0, None)
+def _lowest(scores: Mapping[int, Score]) -> int:
+    """Returns the step of the trained model with the lowest loss, or 0 if none has a finite one."""
+    return min((at for at, one in scores.items() if at and one.is_valid), key=lambda at: scores[at].loss, default=0)
 
 
 def _have_no_loss(initial: Score, exported: Score) -> bool:
@@ -279,33 +295,61 @@ def accuracy_lost(score: Score, other: Score) -> float:
     return (two - one) / (100 if max(one, two) > 1 else 1)
 
 
+def _noise(score: Score) -> float:
+    """Returns the factor by which a limit grows for a site with few test samples. It is 5 for two, and for one."""
+    return math.sqrt(_FEW_SAMPLES / min(max(score.samples or _FEW_SAMPLES, 2), _FEW_SAMPLES))
+
+
+def _is_much_higher(score: Score, loss: float) -> bool:
+    return change(score.loss, loss) > _MUCH * _noise(score)
+
+
 def _may_be_chance(score: Score, initial: Score) -> bool:
     """Whether the model has changed, but the site has too few samples to show a gain."""
-    is_few = score.samples is not None and score.samples < _FEW_SAMPLES
-    return is_few and 0 < change(score.loss, initial.loss) <= _MUCH
+    return _noise(score) > 1 and score.loss > initial.loss and not _is_much_higher(score, initial.loss)
+
+
+def _has_no_lower_loss(score: Score, initial: Score) -> bool:
+    """Two losses of 0 say nothing. Cox's loss has that value on rows without an event."""
+    return change(score.loss, initial.loss) >= 0 and not score.loss == initial.loss == 0
 
 
 def _is_no_better(score: Score, initial: Score) -> bool:
-    if score.loss == initial.loss == 0:  # as Cox's loss on rows without an event, which cannot tell models apart
-        return False
-    return change(score.loss, initial.loss) >= 0 and not accuracy_lost(score, initial) < -OTHER_ACCURACY
+    return _has_no_lower_loss(score, initial) and not accuracy_lost(score, initial) < -OTHER_ACCURACY
 
 
 def is_much_worse(score: Score, other: Score, initial: Score | None) -> bool:
     """Whether the difference is too large for chance, and matters beside the gain since the `initial` model."""
-    lost, gain = accuracy_lost(score, other), 0.0 if initial is None else initial.loss - other.loss
-    if lost >= OTHER_ACCURACY and score.loss > other.loss:
+    gain = 0.0 if initial is None else initial.loss - other.loss
+    if accuracy_lost(score, other) > OTHER_ACCURACY * _noise(score) and score.loss > other.loss:
         return True
     small = math.isfinite(gain) and score.loss - other.loss < _OF_THE_GAIN * gain
-    return change(score.loss, other.loss) > _MUCH and not small and not lost <= _SAME_ACCURACY
+    return _is_much_higher(score, other.loss) and not small
 
 
-def wants_back(last: Score, best: Score, initial: Score | None) -> bool:
-    """Returns whether a site with these scores votes for a rollback.
+def _is_ruined(score: Score, step: int, scores: Mapping[int, Score], best: int) -> bool:
+    """Returns whether the model after `step` steps is much worse than the `best` of `scores`, and not just overfitted.
+
+    The loss of an overconfident model rises slowly. A collapse on a rare outcome may undo less than a tenth of the gain
+    since the start, most of which came from learning that the outcome is rare. It shows as a leap of a steady loss.
+    """
+    trained, lowest = {at: one.loss for at, one in scores.items() if at and one.is_valid}, scores[best]
+    explained = (loss * min(math.sqrt(max(step / at, 1)), _OVERCONFIDENCE_MAX) for at, loss in trained.items())
+    leapt = _is_much_higher(score, min(explained, default=math.inf))
+    if is_much_worse(score, lowest, scores.get(0)):
+        return leapt or accuracy_lost(score, lowest) > _SAME_ACCURACY * _noise(score)
+    steady = sum(abs(change(loss, lowest.loss)) <= _MUCH / 2 for loss in trained.values()) >= _STEADY_SCORES
+    return steady and leapt and _is_much_higher(score, lowest.loss)
+
+
+def wants_back(scores: Mapping[int, Score], best: int) -> bool:
+    """Returns whether a site with these scores by step votes for a rollback from the last model to that of `best`.
 
     The best model must have learned something. Otherwise a run that has failed would look as if it had succeeded.
     """
-    return is_much_worse(last, best, initial) and (initial is None or not _is_no_better(best, initial))
+    last = max(scores)
+    has_learned = 0 not in scores or not _is_no_better(scores[best], scores[0])
+    return has_learned and _is_ruined(scores[last], last, scores, best)
 
 
 def _lacks_most(score: Score, local: Score, initial: Score | None) -> bool:

@@ -1,11 +1,15 @@
+import json
+import math
 from pathlib import Path
 
 import pytest
+import torch
 from torch import nn
 
 from p2pnode.api import fit
 from p2pnode.node.runtime.early_stopping import EarlyStopping
 from p2pnode.node.steps.step_worker import Step
+from tests.loops import a_model, homes_for
 from tests.own_code import found_own
 from tests.raising import raises
 
@@ -20,12 +24,13 @@ class Run:
         self.stopping = EarlyStopping(self.model, patience)
         self.stopped = []
 
-    def take(self, results, every=1):
+    def take(self, results, every=1, higher=True):
         """A step for each (accuracy, test loss), evaluated at every so many."""
         for step, (accuracy, loss) in enumerate(results, 1):
             nn.init.constant_(self.model.weight, step)
             evaluated = step % every == 0
-            self.stopping(Step(step, 99, 0.5, accuracy, loss, evaluated, lambda at=step: self.stopped.append(at)))
+            stop = lambda at=step: self.stopped.append(at)  # noqa: E731
+            self.stopping(Step(step, 99, 0.5, accuracy, loss, evaluated, stop, {"first": accuracy}, higher))
 
     def restored(self):
         self.stopping.restore()
@@ -53,6 +58,40 @@ def test_steps_without_an_evaluation_do_not_count():
     none = Run()
     none.take([(None, None)] * 5, every=9)
     assert none.restored() == 5
+
+
+def test_metric_that_states_no_direction_and_moves_with_the_loss_is_asked_for_it():
+    run = Run()
+    run.take([(3.0, 9.0), (2.0, 4.0), (1.0, 1.0), (0.5, 0.3)], higher=None)
+    with pytest.warns(UserWarning, match="higher_is_better"):
+        assert (run.stopped, run.restored()) == ([], 4)
+    run = Run()
+    run.take([(0.5, 1.0), (0.9, 0.5), (0.8, 0.4), (0.7, 0.3)], higher=None)
+    assert (run.stopped, run.restored()) == ([4], 2)
+
+
+@pytest.mark.long
+def test_callback_gets_each_score_and_the_last_and_an_error_is_no_accuracy(tmp_path):
+    def error(outputs, labels):
+        return {
+            f"mean absolute error of the load, at scale {at}": at * (outputs - labels).abs().mean()
+            for at in range(1, 8)
+        }
+
+    error.higher_is_better = False
+    [home] = homes_for(model := a_model(), tmp_path, rounds=5, scoring={"score_every": 2})
+    x, steps, stopping = torch.randn(64, 4), [], EarlyStopping(model, patience=1)
+    data, on_step = (x, x.sum(1, keepdim=True)), lambda step: (steps.append(step), stopping(step))
+    adam = lambda module: torch.optim.Adam(module.parameters(), 0.005)  # noqa: E731
+    fitted = fit(model, data, nn.MSELoss(), home.path, test=data, metric=error, on_step=on_step, optimizer=adam)
+    result = json.loads(home.result.read_text())
+    losses = {one["round"]: one["own"]["loss"] for one in result["scores"]["rounds"][1:]} | {5: fitted.loss}
+    assert {step.step: step.test_loss for step in steps if step.evaluated} == losses
+    assert (fitted.finished, stopping.best.step, fitted.accuracy) == (True, 5, None)
+    assert math.isnan(steps[-1].accuracy)
+    *shared, last = result["metrics"]
+    assert [*result["scores"]["final"]["all"]["metrics"]] == shared
+    assert [last in one["text"] for one in result["findings"] if one["code"] == "run.metrics-not-shared"] == [True]
 
 
 def test_patience_of_no_evaluation_is_refused():

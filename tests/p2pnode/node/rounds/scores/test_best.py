@@ -23,7 +23,7 @@ class Site:
 
     length, personal, norm_layers, entry = 1, None, (), ATTACH
 
-    def __init__(self, me, data, steps, saved=None, *, measures=True, keep_best=True, samples=10, n=4, f=1, **terms):
+    def __init__(self, me, data, steps, saved=None, *, measures=True, keep_best=True, samples=100, n=4, f=1, **terms):
         self.data, self.model, self.own, self.measures, self.samples = data, 0.0, 0.0, measures, samples
         self.examiner = LoopExaminer(lambda work: work(), (lambda *_: self.score()) if measures else None)
         terms = Terms(list("abcdefg"[:n]), "abcdefg"[me], f, 0, steps, 1, keep_best=keep_best, **terms)
@@ -148,7 +148,7 @@ def test_restart_with_the_same_data_keeps_the_best_model(measures):
     assert {site.board.best.round for site in sites} == {1}
 
 
-@pytest.mark.parametrize(("samples", "told"), [(10, False), (40, True)])
+@pytest.mark.parametrize(("samples", "told"), [(100, False), (40, True)])
 def test_loop_that_cannot_score_the_best_model_again_is_told_if_its_data_have_changed(samples, told):
     sites = [Site(me, 0, 3, measures=False) for me in range(4)]
     play(sites, 0, 5), play(sites, 1, 0)
@@ -157,7 +157,7 @@ def test_loop_that_cannot_score_the_best_model_again_is_told_if_its_data_have_ch
     assert (other_data(ATTACH) in sites[0].board.verdicts(None)) is told
 
 
-@pytest.mark.parametrize(("samples", "kinds"), [(10, ["worse than earlier"]), (40, [])])
+@pytest.mark.parametrize(("samples", "kinds"), [(100, ["worse than earlier"]), (40, [])])
 def test_without_a_best_round_only_other_data_end_the_comparison_with_earlier_scores(samples, kinds):
     sites = [Site(me, 0, 3, keep_best=False) for me in range(4)]
     play(sites, 0, 30), play(sites, 1, 0)
@@ -295,6 +295,12 @@ def test_sites_that_never_had_a_valid_score_leave_the_choice_to_the_others():
 def test_one_site_without_valid_scores_does_not_stop_the_run():
     run = [9, 8, 7, 6, 5], [0] * 3, 0, {0: range(1, 5)}
     assert decisions(*run, stop_after=2)[0][-1] == (3, None)
+
+
+def test_site_with_two_test_rows_does_not_choose_the_best_round():
+    sites = [Site(me, 0 if me else 9, 3, n=3, f=0, samples=600 if me else 2) for me in range(3)]
+    play(sites, 0, 9), play(sites, 1, 8)
+    assert sites[0].board.best_round == 1
 
 
 def test_own_part_with_nan_is_not_loaded_with_the_best_model():

@@ -1,5 +1,6 @@
 import json
 import math
+import random
 from itertools import combinations_with_replacement as choices
 from itertools import product
 
@@ -17,6 +18,7 @@ from p2pnode.node.rounds.scores.claims import (
     encode,
     is_better,
     over_all,
+    weighted_change,
 )
 
 changes = st.integers(-WORST, WORST)
@@ -25,9 +27,29 @@ changes = st.integers(-WORST, WORST)
 def test_trailer_has_one_length_and_keeps_six_metrics():
     metrics = {"R²": -0.5, "é" * 40: 1.0, **{f"m{i}": float(i) for i in range(9)}}
     trailer = encode(Claim(Score(0.1, 87, metrics, held_out=False), -5))
-    kept = {"R²": -0.5, "é" * 15: 1.0, **{f"m{i}": float(i) for i in range(4)}}
-    assert (len(trailer), decode(trailer)) == (TRAILER_BYTES, Claim(Score(0.1, 87, kept, held_out=False), -5))
+    kept = {"R²": -0.5, "é" * 40: 1.0, **{f"m{i}": float(i) for i in range(4)}}
+    assert (len(trailer), decode(trailer, metrics)) == (TRAILER_BYTES, Claim(Score(0.1, 87, kept, held_out=False), -5))
     assert decode(encode(None)) is None
+
+
+def test_shared_metrics_never_merge_and_include_the_accuracy():
+    draw = random.Random(0)
+    for _ in range(200):
+        names = ["".join(draw.choices(["a", "b", "\n", "é" * 20, "x" * 31], k=draw.randrange(4))) for _ in range(9)]
+        names.insert(draw.randrange(10), "accuracy")
+        metrics = {name: float(place) for place, name in enumerate(names)}
+        trailer = encode(Claim(Score(0.1, 9, metrics)))
+        known, unknown = (decode(trailer, given).score.metrics for given in (metrics, ()))
+        assert (len(known), "accuracy" in known) == (min(len(metrics), 6), True)
+        assert known.items() <= metrics.items()
+        assert [*unknown.values()] == [*known.values()]
+
+
+def test_two_test_rows_do_not_outweigh_six_hundred_but_small_sites_alone_still_choose():
+    large, small = weighted_change(Score(0.98, 600), 1.0), weighted_change(Score(1.5, 2), 1.0)
+    assert is_better([large, large, small], 0)
+    assert is_better([weighted_change(Score(1 - 1e-8, 2), 1.0)] * 3, 1)
+    assert weighted_change(Score(1.5), 1.0) == change(1.5, 1.0)
 
 
 @pytest.mark.long

@@ -1,5 +1,7 @@
 import math
+import random
 import re
+from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -7,7 +9,7 @@ import pytest
 from p2pnode.loop.entry_points import ATTACH
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.record import ROUNDS_MAX, Entry, Record
-from p2pnode.node.rounds.scores.verdicts import of_claims, of_own_scores, of_the_choice
+from p2pnode.node.rounds.scores.verdicts import of_claims, of_own_scores, of_the_choice, wants_back
 
 
 def score(value):
@@ -21,8 +23,13 @@ def score(value):
     [
         ([2.3, 0.5, 0.3], 0.31, 0.25, 0.3, None, ""),
         ([2.3, 0.001], 0.004, None, None, None, ""),
-        ([(2.3, 0.1), (0.3, 0.9)], (0.8, 0.9), None, None, None, ""),
-        ([(2.3, 0.1), (2.4, 0.5)], (2.5, 0.6), None, None, None, ""),
+        ([(2.3, 0.1), (0.5, 0.9), (0.6, 0.9), (0.7, 0.9)], (0.8, 0.9), None, None, "higher loss", "overfitting"),
+        ([(2.3, 0.1), (0.5, 0.9), (0.6, 0.9), (0.7, 0.9)], (0.8, 0.85), None, None, "worse than earlier", "round 1"),
+        ([(0.7, 0.5), (0.009, 0.996)], (0.081, 0.984), None, None, "worse than earlier", "round 1"),
+        ([0.7, 0.021, 0.02, 0.021], 0.056, None, None, "worse than earlier", "round 2"),
+        ([Score(2.3, 2), Score(0.3, 2, {"accuracy": 1})], Score(1.2, 2, {"accuracy": 0.5}), None, None, None, ""),
+        ([Score(2.3, 2), Score(0.1, 2)], Score(2.0, 2), None, None, "worse than earlier", "round 1"),
+        ([(2.3, 0.1), (2.4, 0.5)], (2.5, 0.6), None, None, "higher loss", "commonest class"),
         ([(0.7, 0.4)], (9.0, 0.95), None, None, "higher loss", "commonest class"),
         ([-1.0, -3.0], -3.1, None, None, None, ""),
         ([Score(0.0, 20), Score(0.0, 20)], Score(0.0, 20), None, None, None, ""),
@@ -97,3 +104,36 @@ def test_scores_without_a_loss_are_no_fault_but_keep_best_cannot_use_them():
     assert not list(of_own_scores(record, last, keep_best=False))
     [found] = of_own_scores(record, last, keep_best=True)
     assert (found.kind, "without --keep-best" in found.text) == ("not chosen", True)
+
+
+def protections(scores):
+    """Returns whether the last of these scores gives a verdict, a verdict at a peer, and a vote."""
+    *curve, local, unpooled, last = scores
+    record = Record({step: Entry(one, {"a": one}) for step, one in enumerate(curve)}, local, unpooled)
+    best = min(range(1, len(curve)), key=lambda step: curve[step].loss)
+    own, claimed = of_own_scores(record, last, keep_best=False), of_claims(record, {"a": last}, 0)
+    return any(own), any(claimed), wants_back(dict(enumerate([*curve, last])), best)
+
+
+def test_further_metrics_keep_every_verdict_and_vote_of_the_loss():
+    draw, found = random.Random(0), set()
+    for _ in range(2000):
+        level, spread, samples = draw.choice([0.01, 0.3, 2, -1]), draw.choice([0.05, 0.5]), draw.choice([None, 2, 600])
+        losses = [2.3, *(level * draw.lognormvariate(0, spread) for _ in range(draw.randint(3, 12)))]
+        alone = [Score(loss, samples) for loss in (*losses, level * draw.choice([0.9, 1.2, 1.6, 3, 9, math.nan]))]
+        names = draw.sample(["accuracy", "dice", "error"], draw.randint(1, 3))
+        low, high = draw.choice([(0, 1), (0.98, 0.99), (0.95, 0.95), (0, 100), (math.nan, math.nan)])
+        further = [replace(one, metrics={name: draw.uniform(low, high) for name in names}) for one in alone]
+        found |= {*enumerate(by_loss := protections(alone))}
+        assert all(kept for had, kept in zip(by_loss, protections(further), strict=True) if had), further
+    assert len(found) == 6
+
+
+@pytest.mark.parametrize("metrics", [{}, {"accuracy": 0.76}])
+def test_site_votes_against_a_collapse_but_not_against_an_overconfident_model(metrics):
+    overfitted = [2.32, 0.80, 1.03, 1.22, 1.36, 1.45, 1.55, 1.61, 1.68, 1.74, 1.80]  # an MLP on 300 images
+    for losses, votes in ((overfitted, False), ([2.32, *[0.8] * 9, 1.8], True)):
+        assert (
+            wants_back({step: Score(loss, 600, metrics if step else {}) for step, loss in enumerate(losses)}, 1)
+            is votes
+        )
