@@ -107,7 +107,7 @@ class Certified:
             own = verify_model(self.files.model, self.genesis, self.files.model_certificate).uncovered
         except NotCertified as error:
             raise ConfigError(
-                f"--continue: {error.text}",
+                f"--continue: {self.files.model_certificate} does not prove the model: {error.text}",
                 remedy="let another member propose",
                 code="continue.model-not-certified",
             ) from error
@@ -376,7 +376,7 @@ def _to_continue(home: Home) -> Certified:
             f"`p2pnode export {quoted(home.path)} FILE --run NUMBER`",
             code="continue.failed-run",
         )
-    if (ending := ending_of(model.files)) is not None and ending.went_back:
+    if (ending := ending_of(model.files)) is not None and (ending.went_back or ending.is_ruined):
         raise ConfigError(
             f"--continue: this site has found the certified model of run {model.number} ruined",
             remedy="give --kept best in its place",
