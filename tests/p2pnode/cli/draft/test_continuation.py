@@ -244,7 +244,8 @@ def test_masked_run_repeats_the_sum_if_the_earlier_one_trained_on_from_its_start
     assert call("init", "net", *places("abc"), *files, *options)[0] == 0
     train(homes := homes_in(tmp_path / "net", "abc"))
     for home in homes:
-        ModelRecord.load(home).model_copy(update={"ending": Ending(round=best, is_chosen=True)}).save(home)
+        ending = Ending(round=2 if best is None else best, is_chosen=best is not None)
+        ModelRecord.load(home).model_copy(update={"ending": ending}).save(home)
     terms = propose(homes[0], "--continue")
     assert codes(homes[1], terms) == ["start.certified"]
     assert [repeated_sum(Runs(home), terms.draft, ()) for home in homes[:2]] == [[*"abc"] if waits else None] * 2
