@@ -95,6 +95,9 @@ class FinishedWorker(Worker):
     def finish(self, signed: Signed = lambda: None) -> None:
         """The run has its result already."""
 
+    def _score_earlier(self, steps: int) -> None:
+        """A node without its task can score nothing."""
+
 
 def is_servable(final: FinalState, checkpoint: Checkpoint, genesis: Genesis) -> bool:
     """Returns whether the checkpoint has exactly the state with which the node has finished this network."""
