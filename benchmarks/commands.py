@@ -58,6 +58,7 @@ MODULES = (
     "benchmarks.quality.attacked",
     "benchmarks.quality.unusual",
     "benchmarks.quality.preferred",
+    "benchmarks.accuracy.own_models",
     "benchmarks.quality.gap",
     "benchmarks.quality.weighting_cost",
     "benchmarks.quality.optimizers",
