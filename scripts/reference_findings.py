@@ -139,6 +139,8 @@ _BLOCKS: list[str | list[Row]] = [
             "verdict.weights-exploded",
             "verdict.worse-than-earlier",
             "verdict.worse-than-local",
+            "verdict.worse-than-alone",
+            "verdict.better-at-home",
             "verdict.not-checked",
             "verdict.not-chosen",
             "verdict.rolled-back",
@@ -351,7 +353,6 @@ _BLOCKS: list[str | list[Row]] = [
         ),
         (
             "attach.settings-unused",
-            "attach.cannot-compare",
             "attach.no-overlap",
             "a setting has no effect on this script",
         ),

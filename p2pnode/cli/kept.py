@@ -10,6 +10,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
+from p2pnode.node.final_weights.own_runs import OWN_KINDS, with_own_model
 from p2pnode.node.task_code import needs_code
 from p2pnode.storage.homes.kept_models import view, with_kept_model, with_model
 from p2pnode.storage.homes.model_record import BEST, KeptScore, ModelRecord, record_of
@@ -17,7 +18,10 @@ from p2pnode.storage.homes.run_files import NAMES, genesis_in, network_of, step_
 
 Kept = Annotated[
     str | None,
-    typer.Option(metavar="STEP|best", help="Take a model that the home has kept on the way; `runs` lists them."),
+    typer.Option(
+        metavar="STEP|best|tuned|alone",
+        help="Take a model that the home has kept on the way, which `runs` lists, or one of the site's own.",
+    ),
 ]
 
 
@@ -41,6 +45,8 @@ def chosen_model(files: Home, choice: str | None, *, has_code: bool) -> Home:
     Raises:
         ConfigError: The run lacks that model, or the training has diverged and has left no earlier one.
     """
+    if choice is not None and choice in OWN_KINDS:
+        return with_own_model(files, choice)
     record = record_of(files)
     ending, last = record.ending, step_of(files.checkpoint) or step_of(files.model)
     if choice is None and ending is None:

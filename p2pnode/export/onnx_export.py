@@ -33,7 +33,7 @@ from p2pnode.training.parameters.private_tensors import require_no_records
 if TYPE_CHECKING:
     from p2pnode.export.onnx_file import Converted
 
-_KEPT_METADATA = ("task", "step", "network", "data", "left_out", "main_network")
+_KEPT_METADATA = ("task", "step", "network", "data", "left_out", "main_network", "own_model")
 
 _SOURCE = (
     "source_sha256 is the hash of the safetensors file that `p2pnode export` writes for this model. The network's "

@@ -19,6 +19,7 @@ from p2pnode.extensions.user_code import is_code_reference, user_code_errors
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.final_weights import base_files, pretrained
 from p2pnode.node.final_weights.changed_weights import with_changed
+from p2pnode.node.final_weights.own_runs import OWN
 from p2pnode.node.final_weights.saving import (
     code_has_base,
     file_content,
@@ -211,15 +212,23 @@ def _export_run(home: Home, out: Path, source: str | None, *, folder: bool, comp
     if genesis.ends_certified:
         _add_best_round(result, home)
         _add_certificate(result, home, genesis, out)
-    if _certificate(home, genesis) is None and _has_trained_statistics(out, home.start):
+    if own_model := _own_label(home).get(OWN):
+        result["own_model"], result["uncertified"] = own_model, "this site has trained it for itself"
+    elif _certificate(home, genesis) is None and _has_trained_statistics(out, home.start):
         result["local_statistics"] = True
     if genesis.training.is_of_tables and not folder:
         from p2pnode.sitedata.tables import own_intercept  # It loads Arrow.
 
         if (intercept := own_intercept.copy(home.intercept, out)) is not None:
             result["intercept"] = str(intercept)
-    record = None if result["step"] is None else contributions_in(home, genesis, result["step"])
+    record = None if result["step"] is None or own_model else contributions_in(home, genesis, result["step"])
     return {**result, **export_contributions(record, out)}
+
+
+def _own_label(home: Home) -> dict[str, str]:
+    """Returns the metadata that only the file of a site's own model has. It may scale its inputs in its own way."""
+    metadata = weights.read_metadata(home.model) if is_file(home.model) else {}
+    return {key: metadata[key] for key in (OWN, "data") if key in metadata} if OWN in metadata else {}
 
 
 def _has_trained_statistics(out: Path, start: Path) -> bool:
@@ -293,6 +302,7 @@ def _export_weights(
         loaded = load_from_home(home, source)
         module, step = loaded.trainer.module, loaded.step
     about = {**run_metadata(genesis, step), **label, **export_metadata(home, genesis), "seed": genesis.seed}
+    about |= _own_label(home)
     content = file_content(module, about, start if compact and not folder else None, plain=plain)
     if folder:
         description = folder_description(module, start, file_content(module, about, start, plain=plain)[1])

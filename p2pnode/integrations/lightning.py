@@ -2,6 +2,7 @@
 
 import copy
 import math
+import os
 import re
 from collections.abc import Mapping, Sized
 from contextlib import ExitStack
@@ -21,6 +22,7 @@ from p2pnode.findings import Finding
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import BestModelOption, Run
 from p2pnode.loop.entry_points import LIGHTNING
+from p2pnode.loop.environment import OWN_MODEL
 from p2pnode.loop.weights.live_model import OTHER_SHARDS
 from p2pnode.system.start_directory import located
 
@@ -96,6 +98,9 @@ class P2PNodeCallback(Callback):
         }
         if _kinds(trainer, "BaseFinetuning"):
             known["unfreeze"] = True
+        if os.environ.get(OWN_MODEL):  # Its checkpoints would replace those of the joint training.
+            for each in _kinds(trainer, "ModelCheckpoint"):
+                each.save_top_k, each.save_last = 0, False
         judges = _kinds(trainer, "ModelCheckpoint|EarlyStopping")
         criteria = [_criterion(trainer, each) for each in judges if each.monitor not in (None, "step", "epoch")]
         self._run = run = Run(

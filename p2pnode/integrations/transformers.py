@@ -2,6 +2,7 @@
 
 import copy
 import inspect
+import os
 import statistics
 from collections.abc import Mapping, Sized
 from functools import partial
@@ -23,6 +24,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import BestModelOption, Run
 from p2pnode.loop.entry_points import TRANSFORMERS
+from p2pnode.loop.environment import OWN_MODEL
 from p2pnode.loop.weights.live_model import OTHER_SHARDS
 from p2pnode.system.start_directory import located
 from p2pnode.training.parameters.methods import set_mode
@@ -115,6 +117,8 @@ class P2PNodeCallback(TrainerCallback):
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         if _training.get(self._home) is not self or self.network is None:
             return
+        if os.environ.get(OWN_MODEL):  # Its checkpoints would replace those of the joint training.
+            control.should_save = False
         if control.should_training_stop:
             self._leave(None)  # so the last evaluation and checkpoint have the final model
             if self.network.best_round is not None and args.metric_for_best_model and args.eval_strategy != "no":

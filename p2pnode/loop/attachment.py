@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from tempfile import gettempdir
-from typing import Self, SupportsFloat
+from typing import Self, SupportsFloat, cast
 
 from torch import nn
 from torch.optim import Optimizer
@@ -35,6 +35,7 @@ from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import NOT_AS_SET_UP
 from p2pnode.node.runtime.status import Result
+from p2pnode.outputs.comparison import ModelKind
 from p2pnode.sitedata.loop_data import LoopData
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.system.start_directory import located
@@ -77,6 +78,7 @@ def attach(
         optimizer: The node counts the steps of this optimizer. If you have several, give the one that steps last. If
             you give None, call `Network.step` yourself.
         home: This is the node's folder, from `p2pnode init` or `keygen`. The default is the variable P2PNODE_HOME.
+            With P2PNODE_ALONE=1, the script trains without a network, and no home is read or written.
         steps: Give the number of optimizer steps of your whole loop, if you know it. A new network then gets as many
             rounds as these steps need.
         samples: Give the number of this site's training samples if the network has `--average-samples`.
@@ -110,12 +112,13 @@ def attach(
         RunFailed: Most of this site's updates were discarded, training diverged, or nobody trained the model. It comes
             from the same places. The home still has the final model.
     """
-    folder = environment.home_of_script(home)
+    is_alone, own_model = environment.is_alone(), cast("ModelKind | None", os.environ.get(environment.OWN_MODEL))
+    folder = os.devnull if is_alone else environment.home_of_script(home)
     if not folder:
         raise ConfigError(
             "home is missing",
-            remedy=f"set {environment.HOME} or home= to a folder from `p2pnode init`, or try the script with `p2pnode "
-            "testnet -- python SCRIPT`",
+            remedy=f"set {environment.HOME} or home= to a folder from `p2pnode init`. To try the script, run `p2pnode "
+            f"testnet -- python SCRIPT`, or set {environment.ALONE}=1 to train without a network",
             code="attach.no-home",
         )
     for name, value in (("steps", steps), ("samples", samples), ("patience", patience)):
@@ -144,6 +147,13 @@ def attach(
         session = AttachSession(
             live, attached, place, lambda _: probe(evaluates=evaluate is not None), options._replace(evaluate=None)
         )
+        return Network(session, counted, StoppingOptions())
+    if own_model or is_alone:
+        from p2pnode.loop.alone import Alone, OwnRun
+
+        lone = partial(OwnRun, place, live, own_model, steps) if own_model else lambda _: Alone(steps, shown)
+        session = AttachSession(live, attached, place, lone, options._replace(show_common=False))
+        session.scaler_used = is_alone  # Only a network can demand that the loop scales its features.
         return Network(session, counted, StoppingOptions())
     node = partial(NodeThread, place, live, steps, samples, console, shown)
     return Network(AttachSession(live, attached, place, node, options), counted, stopping)

@@ -45,6 +45,12 @@ ADMIN = "P2PNODE_ADMIN"
 ENDED_WELL = "P2PNODE_ENDED_WELL"
 """This variable is not empty if the script has saved its results before, and the node only needs its model again."""
 
+ALONE = "P2PNODE_ALONE"
+"""If the user sets this variable to 1, the script trains without a network, and needs no home."""
+
+OWN_MODEL = "P2PNODE_OWN_MODEL"
+"""This variable holds `alone` or `tuned` while `--compare` starts a script again to train that model."""
+
 PROBE = "P2PNODE_PROBE"
 """This variable makes `attach` describe the script instead of starting a node. It holds a number of optimizer steps.
 
@@ -62,8 +68,18 @@ SETTINGS = "P2PNODE_SETTINGS"
 
 
 def home_of_script(named: str | Path | None) -> str | Path | None:
-    """Returns the folder of the script's node. A probe or a testnet must not touch the real home that it names."""
-    return os.environ[HOME] if PROBE in os.environ or TESTNET in os.environ else named or os.environ.get(HOME)
+    """Returns the folder of the script's node, or None if it has none.
+
+    A probe, a testnet and a comparison choose it themselves, and must not touch another home that the script names.
+    """
+    if os.environ.keys() & {PROBE, TESTNET, OWN_MODEL}:
+        return os.environ[HOME]
+    return None if is_alone() else named or os.environ.get(HOME)
+
+
+def is_alone() -> bool:
+    """Returns whether the user has asked for a run without a network, and no command has asked for another."""
+    return os.environ.get(ALONE) == "1" and not os.environ.keys() & {PROBE, TESTNET, OWN_MODEL}
 
 
 def of_shared_machine(nodes: int) -> dict[str, str]:

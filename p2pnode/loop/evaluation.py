@@ -51,7 +51,7 @@ _FORM = 'return numbers by name, such as {"loss": 0.31, "accuracy": 0.9}'
 def steps_in_evaluate() -> ConfigError:
     return ConfigError(
         "evaluate: it takes a step of the training loop, which cannot be undone",
-        remedy="tune the model there with an optimizer of its own, and without network.step, or tune a copy",
+        remedy="tune a copy of the model there, or use an optimizer of its own whose steps you do not report",
         code="evaluate.steps-the-loop",
     )
 
@@ -375,6 +375,8 @@ class LoopExaminer:
 
     Attributes:
         handed: This holds the round and the score that the script has last handed in for a common model.
+        final: This holds the score of the exported model.
+        scored_local: It gets the score of the site's own model before the last exchange, while the loop still waits.
         initial: This holds the initial weights if the recipe scores them only at the end.
         final_reports: In such a recipe, this holds what `evaluate` has reported of the final model, but not returned.
         reports: This holds what the script has reported since the last score began.
@@ -387,6 +389,8 @@ class LoopExaminer:
     ) -> None:
         self._ask, self._evaluate = ask, evaluate
         self.handed: tuple[int, Score] | None = None
+        self.final: Score | None = None
+        self.scored_local: Callable[[Score], None] = lambda _: None
         self.initial: InitialWeights | None = None
         self.reports: dict[str, float] = {}
         self.final_reports: dict[str, float] = {}
@@ -395,6 +399,7 @@ class LoopExaminer:
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         self.reports = {}
         score = None if self._evaluate is None else self._ask(partial(self._evaluate, step, common, whole))
+        self.final = score if whole else self.final
         if whole and self.initial is not None:
             returned = () if score is None else ("loss", *score.metrics)
             self.final_reports = {name: value for name, value in self.reports.items() if name not in returned}
@@ -410,7 +415,9 @@ class LoopExaminer:
         return self._ask(score)
 
     def local_score(self, step: int) -> Score | None:
-        return self.score(step, common=False)
+        if (score := self.score(step, common=False)) is not None:
+            self.scored_local(score)
+        return score
 
     def handed_in(self, step: int) -> Score | None:
         handed = self.handed

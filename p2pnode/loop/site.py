@@ -28,7 +28,7 @@ class State(IntEnum):
         TRAINS: The loop takes optimizer steps.
         FINISHED: The network has ended, and the model is its final one.
         STOPPED: The node does not run, because it has not started, has failed or was stopped.
-        PROBED: The script has described itself to the command that runs it, and must exit.
+        PROBED: The script has done what the command that runs it wanted, and must exit.
         SCORES: Every rank must call the script's `evaluate` function, and then wait for the next state.
         SHARDS: The other ranks must answer one request of rank 0 for sharded weights, and then wait for the next state.
     """

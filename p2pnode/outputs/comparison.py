@@ -92,3 +92,36 @@ class ComparisonJson(TypedDict):
     coefficients: list[CoefficientJson]
     models: ModelsJson | None
     advice: list[str]
+
+
+ModelKind = Literal["alone", "joint", "tuned"]
+
+
+class CandidateJson(TypedDict):
+    """One model that a site can take, with its score on the site's held-out data."""
+
+    model: ModelKind
+    """`joint` is the network's model, `tuned` is that after a short training at home, and `alone` owes it nothing."""
+    steps: int | None
+    """The optimizer steps that it has taken at home; null for the joint model, and for Newton's method."""
+    score: float | None
+    """Its score; null if that is not finite."""
+    interval: list[float] | None
+    """The 95 % confidence interval of the score; null if the scores give none."""
+    digest: str | None
+    """The BLAKE3 hash of its file in the home, in hexadecimal; null for the joint model."""
+
+
+class ChoiceJson(TypedDict):
+    """[The models that a site can take](results.md#was-it-worth-joining), and the one that it should."""
+
+    measure: str
+    """The measure of the scores, such as `accuracy`, `Brier score` or `loss`."""
+    samples: int | None
+    """The number of held-out samples; null if a script does not state it."""
+    models: list[CandidateJson]
+    """The joint model, and the site's own ones."""
+    take: ModelKind
+    """The model that the site should take."""
+    summary: str
+    """The advice and its figures, in words."""

@@ -80,6 +80,8 @@ class ModelJson(FailureJson):
     """The round of the model, if the network has finished and chose one."""
     kept: NotRequired[bool]
     """True if it is one of the models that the home has kept on the way."""
+    own_model: NotRequired[str]
+    """`tuned` or `alone` if it is one of the site's own models, and not the network's."""
     left_out: NotRequired[str]
     """The member that the model leaves out, if it is not the network's model."""
     local_statistics: NotRequired[bool]

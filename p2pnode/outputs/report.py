@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Literal, NotRequired, TypedDict, final
 
 from p2pnode.outputs.account import AccountJson
-from p2pnode.outputs.comparison import CalibrationJson, RocJson
+from p2pnode.outputs.comparison import CalibrationJson, ChoiceJson, RocJson
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.history import HistoryJson
@@ -134,6 +134,8 @@ class SiteOutcomeJson(TypedDict):
     """The cause and the remedy if the run failed."""
     round: int | None
     """The best round, if the site holds the certified model of a chosen round."""
+    choice: NotRequired[ChoiceJson | None]
+    """The models that the site can take."""
     calibration: CalibrationJson | None
     """The calibration of the final model on the site's test rows."""
     roc: list[RocJson] | None

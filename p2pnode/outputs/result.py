@@ -5,7 +5,7 @@ from typing import NotRequired, TypedDict, cast
 
 from p2pnode.findings import FindingJson
 from p2pnode.outputs.account import AccountJson
-from p2pnode.outputs.comparison import CalibrationJson, ComparisonJson, RocJson
+from p2pnode.outputs.comparison import CalibrationJson, ChoiceJson, ComparisonJson, RocJson
 from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.outputs.preferred import PreferredJson
 from p2pnode.outputs.scores import ScoresJson
@@ -130,6 +130,8 @@ class ResultJson(TypedDict):
     """The sizes of the node's data; null if only your own loop knows them."""
     data_notes: list[str]
     """The node's warnings about its data."""
+    choice: NotRequired[ChoiceJson | None]
+    """The models that this site can take; null if it has only the joint one."""
     comparison: ComparisonJson | None
     """[The model beside one that the site trained alone](results.md#was-it-worth-joining); null without `compare`."""
     calibration: CalibrationJson | None

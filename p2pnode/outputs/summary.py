@@ -5,7 +5,7 @@ from typing import NotRequired, TypedDict, cast
 
 from p2pnode.findings import FindingJson
 from p2pnode.outputs.account import AccountJson
-from p2pnode.outputs.comparison import CalibrationJson, RocJson
+from p2pnode.outputs.comparison import CalibrationJson, ChoiceJson, RocJson
 from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.outputs.joining import JoiningJson
 from p2pnode.outputs.preferred import PreferredJson
@@ -60,6 +60,8 @@ class HonestNodeJson(TypedDict):
     """The calibration of the final model on its test rows."""
     roc: list[RocJson] | None
     """The ROC curves of the final model on these rows."""
+    choice: NotRequired[ChoiceJson | None]
+    """The models that it can take; null if it has only the joint one."""
     verdicts: list[VerdictJson] | None
     """The problems of the final model."""
     findings: list[FindingJson] | None

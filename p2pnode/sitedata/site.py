@@ -19,9 +19,11 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, TrainingError
 from p2pnode.legacy.formats import Format
 from p2pnode.monitoring.log import Log
+from p2pnode.outputs.comparison import ModelKind
 from p2pnode.sitedata import statistics
 from p2pnode.sitedata.cohort import Cohort, record_own
 from p2pnode.sitedata.description import Description, PeerData
+from p2pnode.sitedata.evaluation.choice import Candidate
 from p2pnode.sitedata.evaluation.comparison import Comparison
 from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
@@ -205,6 +207,7 @@ class SiteData:
 
     Attributes:
         compare: trains alone, and compares with the final model; None if that is not wanted.
+        own_models: tunes the final model, and returns it with the site's own ones. Call `conclude` first.
         calibration: measures the final model's calibration on the site's test rows; None if its data are no table.
         roc: measures the final model's ROC curves on these rows.
         marks: returns the hashes of its rows before any scaling, or None if it cannot tell them apart.
@@ -228,6 +231,7 @@ class SiteData:
         self.notes = [*notes, *self._surprises()]
         self.show: Callable[[str], object] = lambda _: None
         self.compare: Callable[[], Comparison | None] | None = None
+        self.own_models: Callable[[Log], Mapping[ModelKind, Candidate]] = lambda _: {}
         self.calibration: Callable[[], tuple[Calibration | None, list[str]]] | None = None
         self.roc: Callable[[], tuple[Roc, ...]] = tuple
         self.marks: Callable[[], Split | None] = lambda: None

@@ -6,9 +6,10 @@ from dataclasses import dataclass, fields, replace
 
 from torch import Tensor, nn
 
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.sitedata.evaluation.baseline import score, train_alone
+from p2pnode.sitedata.evaluation.baseline import optimizer_steps, score, shortened, train_alone
 from p2pnode.sitedata.evaluation.comparison import Comparison, Scores, compare_scores
 from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc, curves
@@ -44,6 +45,10 @@ class SiteTask(Task):
     def is_table(self) -> bool:
         return self.site.genesis.training.is_of_tables
 
+    @property
+    def has_held_out(self) -> bool:
+        return self.test is not self.train
+
     def comparing(self, wanted: bool | None) -> SiteTask:
         """The same task, ready to train alone as well if that is wanted; by default on a table.
 
@@ -60,8 +65,26 @@ class SiteTask(Task):
             )
         return replace(self, untrained=copied(self.model(self.site.genesis.seed)))
 
-    def compare(self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool]) -> Comparison | None:
+    def tuned(self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool]) -> tuple[nn.Module, int]:
+        """Returns a copy of the joint model after a short training on the site's rows, and that training's steps."""
+        genesis = shortened(self._genesis_at_home, compares=self.untrained is not None)
+        task = replace(self, factory=lambda: copied(joined), persons=None)
+        return train_alone(task, self.rows, genesis, config, stopped), optimizer_steps(genesis)
+
+    @property
+    def _genesis_at_home(self) -> Genesis:
+        return self.site.genesis
+
+    def compare(
+        self,
+        joined: nn.Module,
+        config: NodeConfig,
+        stopped: Callable[[], bool],
+        keep: Callable[[nn.Module], None] = lambda _: None,
+    ) -> Comparison | None:
         """Train alone, and compare; None if that is not wanted, or was stopped.
+
+        `keep` gets the model that was trained alone, while the site's data are scaled for it.
 
         Raises:
             TrainingError, ConfigError: if a model diverged.
@@ -73,6 +96,7 @@ class SiteTask(Task):
             alone = train_alone(replace(self, factory=lambda: copied(untrained)), self.rows, genesis, config, stopped)
             if stopped():
                 return None
+            keep(alone)
             scores = self.score(alone)
         return compare_scores(scores, self.score(joined), self.classes)
 

@@ -10,8 +10,9 @@ from rich.text import Text
 
 from p2pnode.cli.console import fits
 from p2pnode.cli.rendering.names import Names
-from p2pnode.outputs.comparison import CoefficientJson, ComparisonJson, DifferenceJson
+from p2pnode.outputs.comparison import CoefficientJson, ComparisonJson, DifferenceJson, ModelKind
 from p2pnode.outputs.joining import AllRowsJson, JoinedSiteJson, JoiningJson, MeasureOnAllRowsJson
+from p2pnode.outputs.summary import HonestNodeJson
 from p2pnode.sitedata.evaluation.comparison import REFERENCE, format_of
 
 _ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
@@ -21,6 +22,7 @@ _RATIOS: tuple[Literal["odds_ratio", "hazard_ratio", "rate_ratio"], ...] = "odds
 _UNITS = {"accuracy": "log-odds", "AUC": "log-odds", "C-index": "log-hazard", "deviance": "log-rate"}
 _CODES: dict[Literal["missing", "zero"], str] = {"missing": "a missing value", "zero": "0"}
 _TERMS_MAX = 30
+_KINDS: tuple[ModelKind, ...] = "alone", "joint", "tuned"
 
 
 def _shown(measure: str, *values: float | None) -> list[str]:
@@ -73,6 +75,20 @@ def joining(worth: JoiningJson, width: int, names: Names | None = None, *, coeff
     parts += _on_all_rows(everyone, sites, worth["measure"])
     parts += _coefficients(sites[0]["comparison"].get("coefficients", ()) if coefficients else (), _UNITS.get(measure))
     return Group(*parts, *(Text.assemble(("advice ", "yellow"), line) for line in everyone.get("advice", ())), Text())
+
+
+def choices(nodes: Sequence[HonestNodeJson]) -> Group:
+    """Shows each site's three models, and which it should take. It is empty unless a site has trained alone."""
+    found = {node["name"]: choice for node in nodes if (choice := node.get("choice"))}
+    scores = {name: {one["model"]: one["score"] for one in choice["models"]} for name, choice in found.items()}
+    if not any("alone" in each for each in scores.values()):
+        return Group()
+    table = _table("site", "measure", *_KINDS, "take")
+    for name, choice in found.items():
+        figures = _shown(choice["measure"], *(scores[name].get(kind) for kind in _KINDS))
+        table.add_row(Text(name), choice["measure"], *figures, choice["take"])
+    title = Text("Which model should each site take? `tuned` is the joint one after a short training at home:", "bold")
+    return Group(title, table, Text())
 
 
 def _of_sites(sites: Sequence[JoinedSiteJson], measure: str, names: Sequence[str]) -> Table:

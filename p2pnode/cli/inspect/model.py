@@ -84,7 +84,7 @@ def export(
     result: ExportJson = {**write(chosen, Path(out), task, folder=folder, compact=compact), **failed}
     if chosen is not files:
         result["kept"] = True
-        if "uncertified" in result:
+        if "uncertified" in result and "own_model" not in result:
             result["uncertified"] = "members sign only the final model"
     if "set" in result and (runs := set_of(chosen)) is not None:
         ends = {name: failure_of(runs.begun[name].files) for name in result["set"]["models"]}
@@ -125,6 +125,9 @@ def _files_of_run(folder: Path, run: int | None, step: int | None) -> Home:
 
 
 def _which_model(result: ExportJson | OnnxExportJson) -> str:
+    if "own_model" in result:
+        how = "trained alone" if result["own_model"] == "alone" else "the joint model after a short training at home"
+        return f"{result['task']}, {how}. No noise and no mask hides this site's data in it"
     if "best_round" in result:
         return f"{result['task']} of round {result['best_round']}, the best of {result['step']}"
     if (record := result["contributions"]) is not None and record["rounds"] != result["step"]:
@@ -307,6 +310,12 @@ def evaluate(
                 code="option.set-in-home",
             )
         chosen = chosen_model(files := _files_of_run(what, run, step), kept, has_code=True)
+        if kept == "alone" and Genesis.read(chosen.genesis).training.opens:
+            raise ConfigError(
+                "--kept alone: this model scales its inputs by other statistics than the home's network",
+                remedy="export it, and use that file. The run's result has its score",
+                code="option.not-applicable",
+            )
         failed = warn_of(failure_of(chosen if kept else files))
         model = load_from_home(chosen, task, device)
     else:

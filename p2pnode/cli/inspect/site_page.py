@@ -9,15 +9,17 @@ from p2pnode.cli.inspect.study import SOURCES
 from p2pnode.cli.rendering.names import Names
 from p2pnode.export import contribution_words
 from p2pnode.monitoring.members.words import describe_removal, findings_of, table_of
+from p2pnode.node.final_weights.own_runs import export_command
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.outputs.account import AccountJson
-from p2pnode.outputs.comparison import CalibrationJson
+from p2pnode.outputs.comparison import CalibrationJson, ChoiceJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.joining import JoiningJson
 from p2pnode.outputs.report import CertificateJson, SiteJson, WarningJson
 from p2pnode.outputs.result import PrivacyJson
 from p2pnode.outputs.scores import ScoreJson
 from p2pnode.outputs.study import GroupJson, QuantityJson, StudyTableJson
+from p2pnode.sitedata.evaluation.comparison import format_of
 from p2pnode.sitedata.evaluation.measures import number_format
 from p2pnode.sitedata.study_table import Gap, lower_of_two_values
 from p2pnode.sitedata.wording import counted
@@ -25,6 +27,11 @@ from p2pnode.sitedata.wording import counted
 _DASH = "–"
 
 _OWN_NAMES = Names()
+
+_ONLY_HERE = (
+    "These scores hold for data like this site's. On other data the joint model is often far better, and only it can "
+    "have a certificate."
+)
 
 
 def setting(site: SiteJson) -> str:
@@ -35,7 +42,9 @@ def setting(site: SiteJson) -> str:
 
 def opening(name: str, site: SiteJson, joining: JoiningJson | None, names: Names = _OWN_NAMES) -> Html:
     """The result, the scores, the warnings and the site's curves, of the parts of a `site_report`."""
-    return joined(_result(site, joining), _scores(name, site, names), _warnings(site), _curves())
+    return joined(
+        _result(site, joining), _choice(site.get("choice")), _scores(name, site, names), _warnings(site), _curves()
+    )
 
 
 def closing(name: str, site: SiteJson) -> Html:
@@ -182,6 +191,25 @@ def _result(site: SiteJson, joining: JoiningJson | None) -> Html:
         tag("dl", *pairs, id="facts"),
         *(tag("p", _sentence(text)) for text in (*remarks, *_absences(site)) if text),
         *(tag("p", _sentence(text), class_="state late") for text in lacking),
+    )
+
+
+def _choice(choice: ChoiceJson | None) -> Html:
+    if choice is None:
+        return Html()
+    form, rows = format_of(choice["measure"]), []
+    for one in choice["models"]:
+        kind, is_taken = one["model"], one["model"] == choice["take"]
+        score = _DASH if one["score"] is None else format(one["score"], form)
+        interval = " to ".join(format(end, form) for end in one["interval"] or ()) or _DASH
+        label = tag("strong", f"{kind} (take this)") if is_taken else kind
+        rows.append([label, score, interval, _DASH if one["steps"] is None else f"{one['steps']:,}"])
+    return section(
+        "choice",
+        "Which model should this site take?",
+        tag("p", choice["summary"], class_="headline"),
+        html_table("choice", ["model", choice["measure"], "95 % interval", "steps at home"], rows),
+        tag("p", tag("code", export_command("HOME", choice)), f" writes it. {_ONLY_HERE}", class_="note"),
     )
 
 

@@ -153,6 +153,7 @@ def _outcome(home: Home, result: ResultJson, plain: Callable[[str], str]) -> Sit
         "ended": _date(result.get("last_step_at")),
         "failure": None if failure is None else plain(failure),
         "round": best_round(home),
+        "choice": result.get("choice"),
         "calibration": result.get("calibration"),
         "roc": result.get("roc"),
         "version": result.get("version"),

@@ -44,12 +44,15 @@ def run_home(
     admin: Annotated[
         str | None, typer.Option(metavar="HOST:PORT", help="Serve the dashboard here; default: as node.toml says.")
     ] = None,
+    compare: Annotated[
+        bool, typer.Option("--compare", help="After the run, also train alone, to see whether joining paid.")
+    ] = False,
 ) -> None:
     """Run a node until the network finishes. Ctrl-C stops it cleanly.
 
     The home's log.jsonl has the full log; the options affect only the terminal. With --leave-one-out, the node takes
     all runs, and starts a script once for each. A home that has joined with a script starts that one. A script
-    that has ended well runs again only if you name it, without --stay.
+    that has ended well runs again only if you name it, without --stay and --compare.
 
     Examples:
 
@@ -77,7 +80,8 @@ def run_home(
 
         refuse_options(context)
         folder = None if script else script_folder(Home(home), config)
-        wishes = Wishes(folder, attacks, liars, admin, stay, repeats=bool(script) and not stay, tensorboard=tensorboard)
+        repeats = bool(script) and not (stay or compare)
+        wishes = Wishes(folder, attacks, liars, admin, stay, repeats, tensorboard, compare)
         raise typer.Exit(run_script(Home(home), script or config.script, wishes))
     from p2pnode.node.runtime.process import run_node
 
@@ -98,5 +102,6 @@ def run_home(
         ends_process=True,
         stay=stay,
         admin=admin,
+        compare=compare,
     )
     raise typer.Exit(code)

@@ -28,6 +28,8 @@ from p2pnode.node.endings.final_state import needs_model
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.script import record_script
 from p2pnode.node.endings.states import BY_SIGNAL, STOP_SIGNALS
+from p2pnode.node.final_weights.own_runs import choice_in, next_step, own_runs_due
+from p2pnode.outputs.comparison import ModelKind
 from p2pnode.storage.homes.run_sets import RunSequence, stating_its_set
 from p2pnode.system import forced_exit, interrupts
 from p2pnode.system.user_text import quoted
@@ -35,9 +37,9 @@ from p2pnode.system.user_text import quoted
 _KILL_AFTER_S = forced_exit.GRACE_S + forced_exit.HUNG_S
 """A node ends its process sooner after SIGTERM. But a script may ignore the signal before or after its training."""
 
-_OWN_FILES = f"Files that the script saves while it trains are of this model; {environment.LEFT_OUT} tells it so"
+_OWN_FILES = "Files that the script saves while it trains are of this model; {} tells it so"
 
-_WITH_A_SCRIPT = {"attack", "accomplices", "admin", "stay", "tensorboard"}
+_WITH_A_SCRIPT = {"attack", "accomplices", "admin", "stay", "tensorboard", "compare"}
 """The options of `run` that reach a script's node."""
 
 
@@ -47,7 +49,7 @@ class Wishes:
 
     Args:
         folder: in which the script starts; None for the present one.
-        attacks, accomplices, admin, stay: as the options of `run`.
+        attacks, accomplices, admin, stay, compare: as the options of `run`.
         repeats: whether the script runs even if it has ended well before.
         tensorboard: as the option of `run`.
     """
@@ -59,6 +61,7 @@ class Wishes:
     stay: bool = False
     repeats: bool = True
     tensorboard: Path | None = None
+    compare: bool = False
 
     def variables(self) -> dict[str, str]:
         """Returns the environment variables that pass these wishes on to the script's node.
@@ -99,12 +102,13 @@ class _Script:
         if self._process is not None and number != signal.SIGINT:
             _kill_later(self._process)
 
-    def run(self, left_out: str, *, has_ended_well: bool = False) -> int:
+    def run(self, left_out: str, *, has_ended_well: bool = False, own_model: ModelKind | None = None) -> int:
         """Runs the script for the home's present run, and returns its exit code as a shell would."""
         variables = {
             **self._variables,
             environment.LEFT_OUT: left_out,
             environment.ENDED_WELL: "1" if has_ended_well else "",
+            **({} if own_model is None else {environment.OWN_MODEL: own_model}),
         }
         try:
             self._process = subprocess.Popen(self._command, cwd=self._folder, env=os.environ | variables)
@@ -161,9 +165,12 @@ def run_script(home: Home, command: Sequence[str], wishes: Wishes) -> int:
         script.stopped |= interrupts.came()
         while True:
             code = _take_runs(home, config, script, repeats=wishes.repeats)
+            if (wishes.compare or config.compare) and not code and (compared := _compare(home, script)) is not None:
+                code = compared
             if code is None:
                 code = _tell_of_end(home, script)
             elif not (wishes.stay and read_record(home).has_result):
+                _tell_of_choice(home)
                 return code
             if script.stopped or not _serve(home, config, wishes, script):
                 return code
@@ -205,6 +212,24 @@ def _take_run(home: Home, genesis: Genesis, script: _Script, runs: RunSequence, 
     elif ended.state == "finished" and not ended.has_joined and read_record(home, genesis).has_result:
         print_status("[yellow]note[/]", f"{script.line} has ended before it started its node, so this does not count")
     return ended.exit_code or EXIT_GOOD
+
+
+def _compare(home: Home, script: _Script) -> int | None:
+    """Starts the script for each own model that the home lacks. Returns the exit code, or None if it lacks none."""
+    code = None
+    for kind in own_runs_due(home):
+        if code or script.stopped:
+            break
+        doing = "alone" if kind == "alone" else "the joint model on at home"
+        print_status("[bold]trains[/]", f"{doing}. {_OWN_FILES.format(environment.OWN_MODEL)}")
+        with home.for_script().lock():
+            code = script.run("", own_model=kind)
+    return code
+
+
+def _tell_of_choice(home: Home) -> None:
+    if choice := choice_in(home):
+        print_status("[bold]choice[/]", f"{choice['summary']} {next_step(home, choice)}")
 
 
 def _tell_of_end(home: Home, script: _Script) -> int:
@@ -249,7 +274,9 @@ def _announce(genesis: Genesis) -> str:
     left_out = genesis.left_out_name or ""
     if (index := genesis.left_out_index) is not None:
         place, sites = index + 1, len(genesis.members)
-        print_status("[bold]leaves out[/]", f"{left_out}, site {place} of {sites}. {_OWN_FILES}")
+        print_status(
+            "[bold]leaves out[/]", f"{left_out}, site {place} of {sites}. {_OWN_FILES.format(environment.LEFT_OUT)}"
+        )
     return left_out
 
 

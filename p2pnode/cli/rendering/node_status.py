@@ -76,6 +76,7 @@ def final_status(name: str, result: ResultJson, file: Path, script: ScriptRecord
         "accuracy": number(result.get("accuracy"), ".4f"),
         "loss": number(result.get("loss"), ".4f"),
         **({} if certified is None else {"certified": "yes" if certified else "no"}),
+        **({"choice": Text(choice["summary"])} if (choice := result.get("choice")) else {}),
         **({"verdicts": Text(verdicts, "yellow")} if verdicts else {}),
         **_miscalculations(result.get("miscalculations")),
         **({} if script is None else {"script": script.description}),

@@ -17,7 +17,7 @@ from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Compare, Data
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Repeated, flatten_options
-from p2pnode.cli.inspect.comparison import joining
+from p2pnode.cli.inspect.comparison import choices, joining
 from p2pnode.cli.inspect.estimates import print_notes
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.cli.rendering import testnet as testnet_view
@@ -198,7 +198,7 @@ def run_testnet(
     streams.decouple(keeps_results=as_json)  # for good: the process ends with this command
     if script := script_of(context):
         unused = {"table": data.table, "poisoned_share": committee.poisoned_share, "evaluations": evaluations}
-        scripts.refuse_with_script(unused | {"compare": compare})
+        scripts.refuse_with_script(unused)
     if perturbing.perturb is not None and data.table:
         chosen = _with_gradient_descent(chosen, perturbing.perturb)
     notes = Notes()
@@ -250,6 +250,7 @@ def _print_results(summary: SummaryJson, folder: Path) -> None:
     if "joining" in summary:
         # Beside the estimates, a reader would take the model's coefficients for them.
         answer.print(joining(summary["joining"], answer.width, names, coefficients=estimates is None))
+    answer.print(choices(summary.get("honest", ())), end="")
     if (left_out := testnet.left_out()) is not None:
         answer.print(new_site_table(left_out, names))
     if estimates is not None:

@@ -21,7 +21,7 @@ from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.settings import split_address
 from p2pnode.config.site.home import Home, load_genesis, load_member
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import Interrupted, P2PNodeError, with_remedy
+from p2pnode.errors import DiskError, Interrupted, P2PNodeError, with_remedy
 from p2pnode.extensions.user_code import import_object
 from p2pnode.findings import Finding
 from p2pnode.loop import balancing, environment
@@ -46,6 +46,7 @@ from p2pnode.monitoring.tensorboard import folder_of_run, writing_metrics
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.assembly import ByzantineWrapper
 from p2pnode.node.endings.attempt import Attempt, is_failure
+from p2pnode.node.final_weights.own_models import CHEAP_NUMBERS, save_own, tested_by_script, with_own_models
 from p2pnode.node.final_weights.saving import save_final
 from p2pnode.node.peer_rates import PeerRates
 from p2pnode.node.rounds.scores.claims import Score
@@ -54,6 +55,8 @@ from p2pnode.node.runtime.build import build_node, open_run
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.startup.preparation import Script
 from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
+from p2pnode.outputs.comparison import ModelKind
+from p2pnode.sitedata.evaluation.choice import Candidate
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
@@ -123,12 +126,15 @@ class NodeThread(Backend):
         self._failure: BaseException | None = None
         self._completed = self._counted = self._expected = self._planned_end = self._at_start = 0
         self._warned: set[str] = set()
+        self._round_steps = 0
+        self._tuned: tuple[Score, int, str] | None = None
         self._steps_per_round: StepsPerRound | None = None
         self._steps_before: Callable[[int], int] = lambda _: 0
         self._rates = RateWatch(model.entry, self.warn)
 
     def start(self, evaluate: Callable[[int, bool, bool], Score | None] | None) -> Position:
         self._examiner = LoopExaminer(self._in_the_loop, evaluate)
+        self._examiner.scored_local = self._keep_tuned
         self._held.enter_context(self._home.lock())
         self._attempt = self._held.enter_context(Attempt(self._home))
         try:
@@ -266,6 +272,7 @@ class NodeThread(Backend):
 
     def exchange(self, *, trains: bool) -> Position:
         learner, entry = self._learner, self._model.entry
+        self._round_steps = learner.taken
         if not trains and not self._counted and checksum(self._model.exchanged) != self._at_start:
             self.flaw = with_remedy(UNCOUNTED, entry.count_steps)
         left = 0 if trains else self._genesis.training.steps - learner.round - learner.ahead - 1
@@ -387,6 +394,12 @@ class NodeThread(Backend):
         if self._completed < self._genesis.training.steps:
             text = f"the members removed this site after round {self._completed}. The model is that round's"
             self.warn(Finding("attach.site-removed", "note", text))
+        if self._tuned is not None and self._examiner.final is not None:
+            local, steps, digest = self._tuned
+            joint, tuned = tested_by_script(self._examiner.final, local)
+            models: dict[ModelKind, Candidate] = {"joint": Candidate(joint), "tuned": Candidate(tuned, steps, digest)}
+            self.result = with_own_models(self.result, models, self._home, self._log)
+            self.result.record(self._home, self._genesis, removed=self._is_removed)
         if self.flaw is not None and self.result.failure is None:
             self.result = replace(self.result, failure=self.flaw)
             self.result.record(self._home, self._genesis, removed=self._is_removed)
@@ -395,6 +408,14 @@ class NodeThread(Backend):
             self.report(self._examiner.final_reports)
 
     # The methods below run in the node's threads.
+
+    def _keep_tuned(self, score: Score) -> None:
+        """Keeps the site's model of the last round, which is the joint one after a short training that cost nothing."""
+        is_wanted = self._config.compare or (self._config.compare is None and self._model.length <= CHEAP_NUMBERS)
+        if is_wanted and score.is_valid and self._genesis.left_out is None:
+            with suppress(DiskError):  # The run does not depend on it.
+                digest = save_own(self._home, self._genesis, "tuned", self._model.module, self.scaler())
+                self._tuned = score, self._round_steps, digest
 
     def _in_the_loop(self, work: Callable[[], Score | None]) -> Score | None:
         """Has the training loop's thread run an evaluation of the script, and returns its score to the node's thread.

@@ -58,6 +58,7 @@ def with_earlier_report(home: Home, result: Result) -> Result:
         verdicts=scored.verdicts,
         samples=earlier.samples or result.samples,
         data_notes=tuple(dict.fromkeys(earlier.data_notes + result.data_notes)),
+        choice=earlier.choice or result.choice,
         comparison=earlier.comparison or result.comparison,
     )
 
@@ -76,7 +77,7 @@ def _saved(home: Home, result: Result) -> Result:
         return result
     # These parts stay JSON, and keep the keys of the release that wrote them.
     plain: dict[str, Any] = {"lowered": tuple[dict[str, object], ...]}
-    plain |= dict.fromkeys(("privacy", "used_by_peers", "scores", "account"), dict[str, object] | None)
+    plain |= dict.fromkeys(("privacy", "used_by_peers", "scores", "account", "choice"), dict[str, object] | None)
     for name, kind in (get_type_hints(Result) | plain).items():
         with suppress(KeyError, ValidationError):
             result = replace(result, **{name: TypeAdapter(kind).validate_python(values[name])})

@@ -116,9 +116,6 @@ def about_settings(genesis: Genesis, config: NodeConfig, file: Path, samples: in
     if samples is None and genesis.training.average_samples is not None:
         text = "the network weights sites by their samples, and this one counts as average"
         yield Finding("attach.samples-unknown", "note", text, remedy="give samples=")
-    if config.compare:
-        text = "compare: the node cannot repeat your loop"
-        yield Finding("attach.cannot-compare", "note", text, remedy="train alone yourself, and call p2pnode.compare")
     if unused := [name for name in _OF_THE_TRAINER if name in config.model_fields_set]:
         text = f"{file}: {', '.join(unused)}: no effect on your own loop"
         yield Finding("attach.settings-unused", "note", text, remedy="set it in the script")

@@ -98,6 +98,7 @@ def build_node(
     script: Script | None = None,
     placed: torch.device | None = None,
     admin: str | None = None,
+    compare: bool = False,
 ) -> NodeRuntime:
     """The node of a home, ready to run.
 
@@ -111,7 +112,7 @@ def build_node(
         on_step: called after every step.
         script: trains in place of the built-in trainer, and needs no task.
         placed: the GPU on which the user has put the model. The node trains there, unless its home names a device.
-        admin: takes the place of that entry of `node.toml`.
+        admin, compare: take the place of these entries of `node.toml`.
 
     Raises:
         ConfigError: if anything in the home is wrong or missing.
@@ -123,6 +124,8 @@ def build_node(
         config = config.model_copy(update={"device": str(placed)})
     if admin is not None:
         config = config.model_copy(update={"admin": admin})
+    if compare:
+        config = config.model_copy(update={"compare": True})
     member = admit_member(home, config, log, ask)
     if member.genesis.is_outdated:
         raise ConfigError(

@@ -65,6 +65,7 @@ class _Options:
     tensorboard: Path | None
     stay: bool
     admin: str | None
+    compare: bool
 
 
 def run_node(
@@ -78,6 +79,7 @@ def run_node(
     ends_process: bool = False,
     stay: bool = False,
     admin: str | None = None,
+    compare: bool = False,
 ) -> int:
     """Run the node of a home until it finishes or a signal stops it. Returns the exit code.
 
@@ -94,6 +96,7 @@ def run_node(
         ends_process: as in `StopSignals`.
         stay: whether a finished node serves its dashboard and late peers until a signal stops it.
         admin: the address of the dashboard; None uses the entry in `node.toml`.
+        compare: whether the site also trains alone, whatever `node.toml` says.
 
     Raises:
         ConfigError: if the home has an error; nothing was started.
@@ -103,7 +106,8 @@ def run_node(
     # The task's code may change the directory.
     home, tensorboard = Home(home.path.absolute()), tensorboard and tensorboard.absolute()
     source = source and absolute_reference(source)
-    options = _Options(byzantine, console, cache(ask), source, shown, tensorboard, stay, admin)  # asks for the key once
+    ask = cache(ask)  # asks for the key once
+    options = _Options(byzantine, console, ask, source, shown, tensorboard, stay, admin, compare)
     log = partial(open_log, home.log, config.name, console, shown, dict, config.log_bytes_max)
     with home.lock(), StopSignals(ends_process) as signals:
         while True:
@@ -195,7 +199,9 @@ def _run_in_network(
         with user_code_errors():
             data_dir = located(config.data_dir) if config.data_dir else None
             task = None if source is None else partial(built_own, source, data_dir)
-            node = build_node(home, log, tamper, prepare, options.ask, task, admin=options.admin)
+            node = build_node(
+                home, log, tamper, prepare, options.ask, task, admin=options.admin, compare=options.compare
+            )
     except Exception as error:
         attempt.report(log, error, ends_here=True)
         if isinstance(error, ConfigError):

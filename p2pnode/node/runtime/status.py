@@ -32,6 +32,7 @@ from p2pnode.node.runtime.spans import Spans
 from p2pnode.node.runtime.tally import Totals
 from p2pnode.node.runtime.worker import Worker
 from p2pnode.outputs.account import AccountJson
+from p2pnode.outputs.comparison import ChoiceJson
 from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson, ResultJson
 from p2pnode.outputs.scores import ScoresJson
@@ -105,6 +106,7 @@ class Result:
     metrics: dict[str, float | None] = field(default_factory=dict, kw_only=True)
     samples: Counts | None = field(default=None, kw_only=True)
     data_notes: tuple[str, ...] = field(default=(), kw_only=True)
+    choice: ChoiceJson | None = field(default=None, kw_only=True)
     comparison: Comparison | None = field(default=None, kw_only=True)
     calibration: Calibration | None = field(default=None, kw_only=True)
     roc: tuple[Roc, ...] = field(default=(), kw_only=True)
@@ -160,6 +162,7 @@ class Result:
             "metrics": self.metrics,
             "samples": None if self.samples is None else finite(asdict(self.samples)),
             "data_notes": list(self.data_notes),
+            "choice": self.choice,
             "comparison": None if self.comparison is None else finite(asdict(self.comparison)),
             "calibration": None if self.calibration is None else finite(asdict(self.calibration)),
             "roc": [finite(asdict(one)) for one in self.roc],

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import Interrupted
+from p2pnode.sitedata.evaluation.choice import steps_at_home
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.training.datasets.batches import call, moved
 from p2pnode.training.evaluation.scoring import judge
@@ -68,21 +69,40 @@ def train_alone(
     return trainer.module
 
 
+def optimizer_steps(genesis: Genesis) -> int:
+    """Returns the number of optimizer steps that `train_alone` takes for this genesis."""
+    recipe = genesis.resolved_recipe
+    return recipe.gradient_steps(genesis.training.steps) * recipe.local_steps
+
+
+def shortened(genesis: Genesis, *, compares: bool) -> Genesis:
+    """Returns the genesis for the short training of the joint model at home, in which the rate falls to zero."""
+    steps = genesis.training.steps
+    with_gradients = genesis.resolved_recipe.gradient_steps(steps)
+    settings = {"steps": steps - with_gradients + steps_at_home(with_gradients, compares=compares), "lr_cooldown": 1.0}
+    return genesis.model_copy(update={"training": genesis.training.model_copy(update=settings)})
+
+
 @torch.no_grad()
 def score(
-    module: nn.Module, task: Task, batch: int = EVALUATION_BATCH, stopped: Callable[[], bool] = lambda: False
+    module: nn.Module,
+    task: Task,
+    batch: int = EVALUATION_BATCH,
+    stopped: Callable[[], bool] = lambda: False,
+    limit: int | None = None,
 ) -> Scores:
     """Evaluates a model on the task's test set, and returns a score for each test sample.
 
     If each sample has one class, the score is 1 for a correct prediction and 0 for a wrong one. Otherwise it is the
     sample's loss, and a large test set is thinned out to at most 2,000 samples. The model is left in evaluation mode.
+    With a `limit`, it takes at most so many samples.
 
     Raises:
         Interrupted: if `stopped` returns True before a batch.
     """
     set_mode(module, training=False)
     device, values, classes = next(nn.Module.parameters(module)).device, [], []
-    for rows in unless_stopped(task.test.batches(batch), stopped):
+    for rows in unless_stopped(task.test.batches(batch, limit), stopped):
         features, labels = moved(task.test.take(rows), device)
         with task.defaults_on(device):
             right = judge(task.loss, call(module, features), labels)[1]

@@ -81,6 +81,13 @@ class Estimate:
         return count, math.sqrt(count / (count - 1) * (sums**2).sum()), len(self.influence)
 
 
+def wilson(share: float, samples: int) -> tuple[float, float]:
+    """Returns Wilson's 95 % confidence interval of a share of so many independent samples."""
+    weight = 1.959964**2 / samples
+    half = (weight * share * (1 - share) + weight**2 / 4) ** 0.5
+    return max(0.0, (share + weight / 2 - half) / (1 + weight)), min(1.0, (share + weight / 2 + half) / (1 + weight))
+
+
 def ranks(values: Numbers) -> Numbers:
     """Returns the mid-rank of each value: the number of smaller values, plus half the number of equal values, including
     itself.

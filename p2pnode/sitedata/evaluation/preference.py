@@ -14,7 +14,8 @@ from typing import Literal, Self
 import numpy as np
 
 from p2pnode.protocols.committee import one_honest_quorum
-from p2pnode.sitedata.evaluation.measures import Estimate
+from p2pnode.sitedata.evaluation.comparison import Scores
+from p2pnode.sitedata.evaluation.measures import Estimate, wilson
 from p2pnode.sitedata.statistics import Numbers
 
 BRIER = "Brier score"
@@ -56,6 +57,22 @@ class Tested:
     ) -> Self:
         return cls(measure, float(each.mean()), len(each), each, patients, accuracy)
 
+    @classmethod
+    def of_scores(cls, scores: Scores) -> Self:
+        """Takes the Brier scores of a table with classes, and else the scores as they are."""
+        measure, each, accuracy = str(scores.measure), scores.values, None
+        if measure == "accuracy" and scores.outputs is not None and scores.truth is not None:
+            measure, each, accuracy = BRIER, brier_scores(scores.outputs, scores.truth), float(each.mean())
+        return cls.of_samples(measure, each, scores.patients, accuracy)
+
+    def interval(self) -> tuple[float, float] | None:
+        """Returns the 95 % confidence interval of the value, or None if the scores give none."""
+        if not math.isfinite(self.value):
+            return None
+        if self.measure == "accuracy" and self.samples and self.patients is None:
+            return wilson(self.value, self.samples)
+        return None if self.each is None else Estimate.mean(self.each).interval(self.patients)
+
 
 @dataclass(frozen=True)
 class Preference:
@@ -88,8 +105,24 @@ def preferred(pairs: Mapping[str, tuple[Tested, Tested]], models: int) -> Prefer
     clear = (found for name, pair in pairs.items() if (found := _if_clear(name, *pair, models)) is not None)
     # All gains over a main model without a finite score have the same size, so the models' own scores then decide.
     return max(
-        clear, key=lambda one: (_size(one.main, one.other), gain(one.other.measure, 0, one.other.value)), default=None
+        clear,
+        key=lambda one: (size_of_gain(one.main, one.other), gain(one.other.measure, 0, one.other.value)),
+        default=None,
     )
+
+
+def is_clearly_better(main: Tested, other: Tested) -> bool:
+    """Returns whether the other model's gain over the main one is too large for chance, and large enough to matter."""
+    return _if_clear("", main, other, models=1) is not None
+
+
+def is_probably_better(main: Tested, other: Tested) -> bool:
+    """Returns whether the other model's gain has half the size that matters, and half a standard error."""
+    if not (math.isfinite(main.value) and math.isfinite(other.value)):
+        return math.isfinite(other.value)
+    observations, standard_error = _spread(main, other) or (main.samples or _OBSERVATIONS_MIN, 0.0)
+    matters = size_of_gain(main, other) >= _MATTERS[main.measure not in _SHARES] / 2
+    return matters and observations >= _OBSERVATIONS_MIN and abs(other.value - main.value) >= standard_error / 2
 
 
 def gain(measure: str, main: float, other: float) -> float:
@@ -107,7 +140,7 @@ def agreement(gains: Iterable[float], f: int) -> Literal["agree", "disagree", "u
     return "unclear" if agree == disagree else "agree" if agree else "disagree"
 
 
-def _size(main: Tested, other: Tested) -> float:
+def size_of_gain(main: Tested, other: Tested) -> float:
     """Returns the gain of a share, or the gain relative to the main model's error."""
     if not math.isfinite(main.value):
         return math.inf
@@ -122,7 +155,7 @@ def _if_clear(name: str, main: Tested, other: Tested, models: int) -> Preference
         return None
     if not math.isfinite(main.value):
         return Preference(name, main, other, None)
-    change, size, kind = other.value - main.value, _size(main, other), 0 if main.measure in _SHARES else 1
+    change, size, kind = other.value - main.value, size_of_gain(main, other), 0 if main.measure in _SHARES else 1
     if (spread := _spread(main, other)) is None:
         are_enough = main.samples is None or main.samples >= _SAMPLES_WITHOUT_INTERVAL_MIN
         return Preference(name, main, other, None) if are_enough and size >= _WITHOUT_INTERVAL[kind] else None
@@ -140,7 +173,7 @@ def _is_worse_otherwise(main: Tested, other: Tested) -> bool:
     if main.accuracy is None or other.accuracy is None:
         return False
     ours, theirs = Tested("accuracy", main.accuracy, main.samples), Tested("accuracy", other.accuracy, other.samples)
-    return _if_clear("", theirs, ours, models=1) is not None
+    return is_clearly_better(theirs, ours)
 
 
 def _spread(main: Tested, other: Tested) -> tuple[int, float] | None:

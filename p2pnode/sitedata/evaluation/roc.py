@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.sitedata.evaluation.comparison import Scores
-from p2pnode.sitedata.evaluation.measures import Estimate, auc
+from p2pnode.sitedata.evaluation.measures import Estimate, auc, wilson
 from p2pnode.sitedata.statistics import Numbers
 
 CLASSES_MAX = 10
@@ -105,9 +105,8 @@ def _cut_off(risk: float, risks: Numbers, is_case: NDArray[np.bool_], patients: 
 
 
 def _share(is_right: NDArray[np.bool_], patients: Numbers | None) -> tuple[float, tuple[float, float]]:
-    share, weight = float(is_right.mean()), 1.959964**2 / len(is_right)
-    half = (weight * share * (1 - share) + weight**2 / 4) ** 0.5
-    ends = [(share + weight / 2 + side * half) / (1 + weight) for side in (-1, 1)]
+    share = float(is_right.mean())
+    ends = [*wilson(share, len(is_right))]
     if patients is not None:
         ends += Estimate.mean(is_right.astype(float)).interval(patients) or ()
     return share, (max(0.0, min(ends)), min(1.0, max(ends)))

@@ -21,7 +21,7 @@ from p2pnode.sitedata.evaluation import measures
 from p2pnode.sitedata.evaluation.baseline import train_alone
 from p2pnode.sitedata.evaluation.comparison import Coefficient, Comparison, Models, Scores, compare_scores
 from p2pnode.sitedata.privacy_record import protected_group, read_privacy
-from p2pnode.sitedata.site import Counts, SiteData, data_metadata, scale
+from p2pnode.sitedata.site import Counts, SiteData, scale
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.spot_check import scored_rows
 from p2pnode.sitedata.statistics import Numbers, Scaler
@@ -39,7 +39,6 @@ from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table
 from p2pnode.sitedata.tables.sent_rows import SentRows
 from p2pnode.sitedata.wording import Doubt, counted, listed, outcome_names
 from p2pnode.training.datasets.samples import Samples
-from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.weighting import could_weight_by_size
@@ -228,7 +227,23 @@ class TableTask(SiteTask):
         task = replace(self, train=train, factory=factory, persons=None, penalty=penalty(schema, genesis, len(train)))
         return train_alone(task, torch.arange(len(train), device="cpu"), genesis, config, stopped, len(sites))
 
-    def compare(self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool]) -> Comparison | None:
+    @property
+    def has_held_out(self) -> bool:
+        return not self.tests_repeat
+
+    @property
+    def _genesis_at_home(self) -> Genesis:
+        """Newton's method would forget the joint model in a step, so the site descends along the gradient."""
+        genesis = schedule.without_noise(self.site.genesis)
+        return schedule.for_other_model(genesis, self.schema) if genesis.training.newton else genesis
+
+    def compare(
+        self,
+        joined: nn.Module,
+        config: NodeConfig,
+        stopped: Callable[[], bool],
+        keep: Callable[[nn.Module], None] = lambda _: None,
+    ) -> Comparison | None:
         """As `SiteTask.compare`, with all that a table's model can tell."""
         if self.untrained is None:
             return None
@@ -247,7 +262,7 @@ class TableTask(SiteTask):
                 other = None
             if stopped():
                 return None
-            weights.write(self.site.home.alone, module, {"task": self.name, **data_metadata(self.schema, self.scaler)})
+            keep(module)
             alone = self.score(module)
         comparison = compare_scores(alone, scores, self.classes)
         calibration, doubts = self.calibration(joined)

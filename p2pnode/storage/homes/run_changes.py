@@ -358,7 +358,7 @@ def _keep_end(run: Run, genesis: Genesis) -> None:
         names += [NAMES.model_certificate]
     if exists(home.result) and step_of(home.checkpoint) == steps:
         names += [NAMES.result, NAMES.tally, NAMES.work]
-        names += [NAMES.alone, *([] if NAMES.model in names else [NAMES.checkpoint])]
+        names += [NAMES.alone, NAMES.tuned, *([] if NAMES.model in names else [NAMES.checkpoint])]
     if exists(end.genesis) or not {NAMES.model, NAMES.checkpoint} & set(names):
         return
     for name in names:

@@ -62,7 +62,7 @@ from p2pnode.testbed.testnet.placement import CPU, present_gpus
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, StartOrder, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.relaying import FOLDER, relaying
-from p2pnode.testbed.testnet.scripts import script_notes, script_order
+from p2pnode.testbed.testnet.scripts import compare_scripts, script_notes, script_order
 from p2pnode.testbed.testnet.sets.supervisor import RunResults, SetSupervisor, attacker_in_later_runs, start_wait
 from p2pnode.testbed.testnet.supervision import BUSY_STALLS, StepTimes, work_of
 
@@ -238,6 +238,9 @@ class Testnet:
                 await listening
         if self._set is not None:
             self._set.return_to_main()
+        if self.plan.script and self.plan.compare:
+            assert self.genesis is not None
+            await compare_scripts(self.plan.script, self.nodes, self.genesis, self.plan.devices)
         summary = self._sum_up()
         if self.plan.script:
             summary["script_notes"] = script_notes(self.honest)
@@ -737,6 +740,7 @@ def _node_row(node: NodeView) -> HonestNodeJson:
         "used_by_peers": result.get("used_by_peers"),
         "calibration": result.get("calibration"),
         "roc": result.get("roc"),
+        "choice": result.get("choice"),
         "verdicts": result.get("verdicts"),
         "findings": result.get("findings"),
         "model_file": model,

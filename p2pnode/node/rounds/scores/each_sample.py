@@ -35,7 +35,7 @@ def keep_sample_scores(trainer: Learner, log: Log, stopped: Callable[[], bool]) 
     if not isinstance(trainer, Trainer) or not isinstance(task := trainer.task, SiteTask):
         return
     table, module = cast("TableTask", task) if task.is_table else None, trainer.module
-    if task.test is task.train or (table is not None and table.tests_repeat):
+    if not task.has_held_out:
         return
     try:
         with user_code_errors(), trainer.evaluating() as batch:
@@ -87,8 +87,4 @@ def _probabilities(loss: BatchLoss, outputs: Batch, labels: Batch, samples: int)
 
 
 def _of_scores(scores: Scores, labels: ArrayLike | None) -> SampleScores:
-    """Returns the Brier scores of a table with classes, and else the scores as they are."""
-    measure, each, accuracy = str(scores.measure), scores.values, None
-    if measure == "accuracy" and scores.outputs is not None and scores.truth is not None:
-        measure, each, accuracy = BRIER, brier_scores(scores.outputs, scores.truth), float(each.mean())
-    return SampleScores.of(Tested.of_samples(measure, each, scores.patients, accuracy), labels)
+    return SampleScores.of(Tested.of_scores(scores), labels)

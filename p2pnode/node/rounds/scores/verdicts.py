@@ -57,6 +57,8 @@ class ModelVerdict:
         "weights exploded",
         "worse than earlier",
         "worse than local",
+        "worse than alone",
+        "better at home",
         "better without a site",
         "not checked",
         "not chosen",

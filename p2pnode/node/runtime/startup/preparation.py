@@ -20,6 +20,7 @@ from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.extensions.whereabouts import whereabouts
 from p2pnode.monitoring.activity import reminding
 from p2pnode.node.admission import keeps_privacy_ledger
+from p2pnode.node.final_weights.own_training import OwnTraining
 from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.status import Result
@@ -28,6 +29,7 @@ from p2pnode.sitedata.site import SiteData
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.spot_check import keep_split
 from p2pnode.storage.homes.run_changes import keep_inputs
+from p2pnode.system.files import exists
 from p2pnode.training.devices import resolve_devices, stay_on, wait_for
 from p2pnode.training.extra_round import ExtraRound, joined
 from p2pnode.training.learner import Learner
@@ -174,7 +176,9 @@ def _of_task(
     given = source.task() if callable(source.task) else source.task
     require_read(genesis.training.setting)
     begins("builds its model and data")
-    own = site_task(home, genesis, config, given, me).comparing(config.compare if genesis.left_out is None else False)
+    # A restart writes the result anew, so it repeats a comparison that `run --compare` has asked for.
+    compares = True if config.compare is None and exists(home.alone) else config.compare
+    own = site_task(home, genesis, config, given, me).comparing(compares if genesis.left_out is None else False)
     if source.prepare is not None:
         changed = source.prepare(own)
         own = changed if isinstance(changed, SiteTask) else SiteTask.of(changed, own.site, own.rows, own.classes)
@@ -184,8 +188,8 @@ def _of_task(
     def rehearsed(device: str) -> Trainer:
         settings = config.model_copy(update={"device": device})
         trainer = build_trainer(home, genesis, settings, me, own, private=private)
-        if own.untrained is not None:
-            own.site.compare = partial(own.compare, trainer.module, settings, stopped)
+        at_home = OwnTraining(own, trainer, settings, stopped)
+        own.site.compare, own.site.own_models = None if own.untrained is None else at_home.compare, at_home.candidates
         own.site.calibration = partial(own.calibration, trainer.module)
         own.site.roc = partial(own.roc, trainer.module)
         trainer.notices.send_to(warnings.add)

@@ -73,7 +73,6 @@ def test_each_founding_command_names_the_steps_that_it_cuts_off(script, call, of
         ({"wishes": {"keep_best": True}}, ["--recipe=trimmed"], "attach.best-not-kept"),
         ({"wishes": {"patience": 50}}, ["--score-every=0"], "attach.no-early-stopping"),
         ({}, ["--average-samples=100"], "attach.samples-unknown"),
-        ({}, ["--compare"], "attach.cannot-compare"),
         ({"has_shards": True}, ["--overlap"], "attach.no-overlap"),
         ({"balanced": True}, ["--recipe=trimmed"], "attach.class-shares-unknown"),
         ({"has_data": False}, ["--standardize"], "data.missing"),

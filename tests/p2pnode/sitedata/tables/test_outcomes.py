@@ -19,6 +19,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings import check
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.node.final_weights.own_training import OwnTraining
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.scores.examiner import TrainerExaminer
 from p2pnode.node.runtime.task_setup import build_trainer
@@ -114,7 +115,7 @@ def test_sites_and_testnet_compare_by_the_outcomes_own_measure(init, table, opti
     homes = init([table(0), table(1, 800)], *options, "--steps=2", "--local-steps=20")
     (tasks, trainers), config = descend_together(homes), NodeConfig.load(homes[0].config)
     for task, trainer in zip(tasks, trainers, strict=True):
-        comparison = task.compare(trainer.module, config, lambda: False)
+        comparison = OwnTraining(task, trainer, config, lambda: False).compare()
     backwards = task.model(0)
     backwards.load_state_dict({name: -value for name, value in trainer.module.state_dict().items()})
     assert (comparison.measure, task.compare(backwards, config, lambda: False).verdict) == (measure, "hurt")

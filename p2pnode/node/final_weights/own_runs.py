@@ -1,0 +1,65 @@
+"""Finds the own models of a finished run, and says which it still lacks. It does not import torch."""
+
+import shlex
+from pathlib import Path
+
+from p2pnode.config.site.home import Home, RunHome
+from p2pnode.errors import ConfigError
+from p2pnode.outputs.comparison import ChoiceJson, ModelKind
+from p2pnode.storage.homes.kept_models import with_model
+from p2pnode.storage.homes.model_record import Model
+from p2pnode.storage.homes.run_files import about
+from p2pnode.system.user_text import quoted
+
+OWN = "own_model"
+"""This entry of a file's metadata says that its model is `alone` or `tuned`, and so is not the network's."""
+
+OWN_KINDS: tuple[ModelKind, ...] = "tuned", "alone"
+"""A script trains them in this order, so the one that it has trained alone completes the choice."""
+
+
+def own_file(files: Home, kind: str) -> Path:
+    return files.alone if kind == "alone" else files.tuned
+
+
+def choice_in(files: Home) -> ChoiceJson | None:
+    """Returns the choice in the result of the run with these files, if it has one."""
+    return about(files.result).get("choice")
+
+
+def _digests(files: Home) -> dict[str, str | None]:
+    return {one["model"]: one["digest"] for one in choice["models"]} if (choice := choice_in(files)) else {}
+
+
+def own_runs_due(home: Home) -> tuple[ModelKind, ...]:
+    """Returns the own models that a script has yet to train for the home's finished run."""
+    return OWN_KINDS if about(home.result) and "alone" not in _digests(home) else ()
+
+
+def with_own_model(files: Home, kind: str) -> RunHome:
+    """Returns a view of a run as if it had ended with this own model.
+
+    Raises:
+        ConfigError: The run's result has no such model, or its file is missing or damaged.
+    """
+    if (digest := _digests(files).get(kind)) is None:
+        raise ConfigError(
+            f"--kept {kind}: the result of this run has no such model",
+            remedy=f"let `p2pnode run {quoted(files.path)} --compare` train it, while this is the home's present run",
+            code="kept.unknown",
+        )
+    return with_model(files, own_file(files, kind), Model(digest=digest))
+
+
+def export_command(home: str, choice: ChoiceJson) -> str:
+    """Returns the shell's command that writes the advised model."""
+    kept = () if choice["take"] == "joint" else ("--kept", choice["take"])
+    return shlex.join(["p2pnode", "export", home, f"{choice['take']}.safetensors", *kept])
+
+
+def next_step(home: Home, choice: ChoiceJson) -> str:
+    """Returns the words with the command that writes the advised model, and with the one that trains alone."""
+    words = f"`{export_command(str(home.path), choice)}` writes it"
+    if all(one["model"] != "alone" for one in choice["models"]):
+        words += f", and `p2pnode run {quoted(home.path)} --compare` trains alone"
+    return words
