@@ -60,17 +60,17 @@ class Attempt:
         """Records that the attempt has ended, perhaps by an error. The first error counts, also after a stop."""
         if self._has_ended:
             return
-        # The disk may be the cause. The run then counts as having died, and the error must still reach the user.
+        # If the disk refuses even this, the run counts as having died. The error must still reach the user.
         with suppress(P2PNodeError):
             if error is None or not is_failure(error):
-                self._record({"state": "stopped"}, process=None)
+                self._record({"state": "stopped"}, is_last=True, process=None)
                 return
             self._has_ended = True
             if self._is_refusal(error):
                 before = self._before
                 self._record({"state": before.state, "cause": before.cause}, process=None, refusal=str(error))
             else:
-                self._record({"state": "failed", "cause": _reason(error)}, process=None)
+                self._record({"state": "failed", "cause": _reason(error)}, is_last=True, process=None)
 
     def report(self, log: Log, error: BaseException, *, ends_here: bool = False) -> None:
         """Logs the error that has ended the node, and records it.
@@ -92,10 +92,11 @@ class Attempt:
     def _is_refusal(self, error: BaseException) -> bool:
         return isinstance(error, ConfigError) and not self._has_started
 
-    def _record(self, without_result: Changes, **always: Unpack[Changes]) -> None:
+    def _record(self, without_result: Changes, *, is_last: bool = False, **always: Unpack[Changes]) -> None:
         if self._genesis is not None:
             has_result = read_record(self._home, self._genesis).has_result
-            write_record(self._home, self._genesis, **(always if has_result else without_result | always))
+            changes = always if has_result else without_result | always
+            write_record(self._home, self._genesis, is_last=is_last, **changes)
 
 
 def _reason(error: BaseException) -> str:

@@ -5,15 +5,18 @@ entered the run. A process cannot record its own death: the reader reports it if
 process no longer holds its lock.
 """
 
+import errno
+import os
 import threading
 import time
 from contextlib import suppress
+from pathlib import Path
 from typing import TypedDict, Unpack
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings import check
 from p2pnode.config.site.home import Home, RunHome
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, DiskError, disk_errors
 from p2pnode.legacy.formats import Format, NewerFormat
 from p2pnode.legacy.logs import logged_state
 from p2pnode.node.endings.states import RunRecord, ScriptRecord
@@ -21,7 +24,7 @@ from p2pnode.outputs.status import RunStateJson
 from p2pnode.storage.homes.home_files import write
 from p2pnode.storage.homes.run_files import about, genesis_in
 from p2pnode.storage.homes.runs import Runs
-from p2pnode.system.files import exists
+from p2pnode.system.files import exists, flush, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
 
@@ -29,6 +32,9 @@ STATE = Format("state")
 
 TEXT_MAX = 10_000
 """The record keeps so many characters of a cause. The text of an exception may have any length."""
+
+_BLOCK_BYTES = 512
+"""The unit of `st_blocks`."""
 
 _writing = threading.RLock()
 
@@ -84,8 +90,10 @@ def read_record(files: Home, genesis: Genesis | None = None) -> RunRecord:
             return found
 
 
-def write_record(home: Home, genesis: Genesis, **changes: Unpack[Changes]) -> RunRecord:
+def write_record(home: Home, genesis: Genesis, *, is_last: bool = False, **changes: Unpack[Changes]) -> RunRecord:
     """Changes these fields in the record of the run of this genesis, durably, and returns the new record.
+
+    `is_last` says that the process ends. Such a record is also written to a full disk, which may be what it reports.
 
     Raises:
         ConfigError: as `read_record`.
@@ -97,7 +105,7 @@ def write_record(home: Home, genesis: Genesis, **changes: Unpack[Changes]) -> Ru
         shortened = {name: _shortened(text) for name, text in changes.items() if isinstance(text, str)}
         record = before.model_copy(update={"since": since or time.time(), **changes, **shortened})
         if record != _stored(home, genesis):
-            _store(home, genesis, record)
+            _store(home, genesis, record, is_last=is_last)
         return record
 
 
@@ -112,8 +120,24 @@ def write_missing_records(home: Home) -> None:
                 _store(home, run.genesis, read_record(run.files, run.genesis))
 
 
-def _store(home: Home, genesis: Genesis, record: RunRecord) -> None:
-    write(home, home.state_of(genesis), dump_json({"version": STATE.version, **record.model_dump()}, indent=2) + "\n")
+def _store(home: Home, genesis: Genesis, record: RunRecord, *, is_last: bool = False) -> None:
+    path, text = home.state_of(genesis), dump_json({"version": STATE.version, **record.model_dump()}, indent=2) + "\n"
+    try:
+        write(home, path, text)
+    except DiskError as error:
+        is_full = getattr(error.__cause__, "errno", None) in (errno.ENOSPC, errno.EDQUOT)
+        if not (is_last and is_full and _overwrite(path, text.encode())):
+            raise
+
+
+def _overwrite(path: Path, data: bytes) -> bool:
+    """Writes into the blocks that a file has already, which needs no free one. Returns False if they are too few."""
+    with disk_errors(path), path.open("rb+", buffering=0) as file:
+        found = os.fstat(file.fileno())
+        if fits := len(data) <= _BLOCK_BYTES * found.st_blocks:
+            write_all(file.fileno(), data.ljust(found.st_size))
+            flush(file.fileno())
+        return fits
 
 
 def _stored(home: Home, genesis: Genesis) -> RunRecord | None:

@@ -16,7 +16,7 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 DIED = Finding(
     "run.died",
     "note",
-    "its process has died without a word, as in a power cut, by `kill -9`, or for lack of memory",
+    "its process has died without a word, as in a power cut, by `kill -9`, or for lack of memory or disk space",
     "start it again, and it resumes",
 )
 

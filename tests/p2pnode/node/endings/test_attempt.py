@@ -1,5 +1,7 @@
 """The run's record keeps the error that has ended a script's node."""
 
+import errno
+import re
 import sys
 
 import pytest
@@ -7,9 +9,11 @@ import torch
 
 import p2pnode
 from p2pnode.cli.failures import failure_of
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, DiskError, disk_errors
 from p2pnode.loop.background import node_thread
-from p2pnode.node.endings.attempt import is_failure
+from p2pnode.node.endings import record
+from p2pnode.node.endings.attempt import Attempt, is_failure
+from tests.loopback import found_network
 from tests.loops import Loop, a_model, homes_for
 
 
@@ -58,3 +62,19 @@ def test_error_that_stops_the_node_before_the_block_ends_fails_the_run(tmp_path)
     with pytest.raises(ConfigError), (loop := Loop(model)).attach(home, evaluate=evaluate):
         loop.train(3)
     assert "no such image" in failure_of(home)
+
+
+@pytest.mark.parametrize("length", [0, 300, 9000])
+def test_full_disk_still_records_the_error_if_that_fits_into_the_blocks_of_the_record(tmp_path, monkeypatch, length):
+    def full(_, path, text):
+        with disk_errors(path):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    genesis, [home] = found_network(tmp_path, 1)
+    with home.lock(), Attempt(home) as attempt:
+        fits = length + 300 < 512 * home.state_of(genesis).stat().st_blocks
+        monkeypatch.setattr(record, "write", full)
+        attempt.end(error := DiskError("x" * length + "No space left on device"))
+    found = record.read_record(home)
+    assert (found.state, found.cause) == (("failed", str(error)) if fits else ("died", None))
+    assert re.search("No space|disk space", found.error.text)
