@@ -27,6 +27,8 @@ FLAGS = (
     "--remote-debugging-port=0",
 )
 
+PATIENT = "AbortSignal.timeout = () => new AbortController().signal;"
+"""With this script, a page waits for each answer without a limit."""
 
 CUT_OFF = """
 (() => {

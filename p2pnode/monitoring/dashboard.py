@@ -3,11 +3,15 @@
 The page is read-only. It shows text from peers, such as their names, only as text.
 """
 
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from importlib.metadata import distribution
 from pathlib import Path
 
 from aiohttp import web
+
+from p2pnode.system.json_text import dump_json
 
 ASSETS = Path(__file__).parent / "assets"
 
@@ -23,6 +27,9 @@ FILES = {
 
 _DIGITS_MAX = 18
 
+_WAITING_MAX = 4
+"""So many pages may wait for the last answer. A browser opens only six connections to one server."""
+
 HEADERS = {
     # Plotly needs inline styles, and draws heat maps as images.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; connect-src 'self'; style-src 'self' "
@@ -33,8 +40,26 @@ HEADERS = {
 }
 
 
-def add_page(app: web.Application) -> None:
-    """Add the page's routes."""
+def add_page(app: web.Application, last: Callable[[], Awaitable[Mapping[str, object]]]) -> None:
+    """Adds the page's routes. The app's runner must cancel the handler of a client that has left.
+
+    `/last` answers with `last` when the server stops. A run may end between two polls of a page, and a browser polls
+    rarely for a hidden tab. So the page keeps this request open, and gets the final status and histories by it.
+    """
+    stops, waiting = asyncio.Event(), asyncio.Semaphore(_WAITING_MAX)
+
+    async def stop(_: web.Application) -> None:
+        stops.set()
+
+    async def answer(_: web.Request) -> web.Response:
+        if waiting.locked():
+            return web.json_response(None)
+        async with waiting:
+            await stops.wait()
+        return web.json_response(text=await asyncio.to_thread(dump_json, await last()))
+
+    app.on_shutdown.append(stop)
+    app.router.add_get("/last", answer)
     for path, (name, kind) in FILES.items():
         app.router.add_get(path, partial(_send, ASSETS / name, kind))
     app.router.add_get("/plotly.js", _send_plotly)

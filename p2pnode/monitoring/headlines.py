@@ -1,8 +1,8 @@
 """Decides what a view of a network says first. The dashboard, `top`, `status` and a testnet's summary all begin so.
 
-The order is: a failed run, a stopped one, a diverged model, a stall, the proven members, those that stand out, the
-removed ones, the finished nodes. So a proof, which stays for ever, never hides that the network is stuck now. Only a
-proof accuses a member: a stall names what is missing, and the account what was seen.
+The order is: a failed run, a stopped one, a diverged model, a stall, a rollback, the proven members, those that stand
+out, the removed ones, the finished nodes. So a proof, which stays for ever, never hides that the network is stuck now.
+Only a proof accuses a member: a stall names what is missing, and the account what was seen.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -14,7 +14,9 @@ from p2pnode.monitoring.activity import describe_start_wait, describe_work
 from p2pnode.monitoring.members.words import NO_PROOF, describe_removal, remedy_for, standing_out, usual_account
 from p2pnode.monitoring.situation.advice import exclusion
 from p2pnode.monitoring.situation.state import Situation
+from p2pnode.monitoring.situation.words import ROLLED_BACK, unit_of
 from p2pnode.outputs.account import AccountJson
+from p2pnode.outputs.result import VerdictJson
 from p2pnode.outputs.status import ProofJson, StatusJson
 
 STALL_S = 10.0
@@ -31,7 +33,9 @@ _UNITS = (86400, "days"), (3600, "h"), (60, "min")
 class HeadlineJson(TypedDict):
     """One statement about the network, in whole sentences."""
 
-    kind: Literal["failed", "stopped", "diverged", "stalled", "proven", "stands out", "removed", "finished"]
+    kind: Literal[
+        "failed", "stopped", "diverged", "stalled", "rolled back", "proven", "stands out", "removed", "finished"
+    ]
     text: str
     proofs: list[ProofJson]
     """One proof for each member that the text accuses."""
@@ -52,6 +56,7 @@ class Observation:
         has_left: whether its process has ended or has stored a result, so that it owes no answer.
         removed: whether it has that result early, because the members have removed it.
         account: what it has seen of the members.
+        verdicts: the problems of its final model.
     """
 
     name: str
@@ -63,11 +68,17 @@ class Observation:
     has_left: bool = False
     removed: bool = False
     account: AccountJson | None = None
+    verdicts: Sequence[VerdictJson] = ()
 
     @property
     def is_stopped(self) -> bool:
         """Whether its status is the last known one of a run without a result."""
         return self.status is not None and "last_known" in self.status and not self.finished
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether it has been started again since its last known status."""
+        return self.is_stopped and self.status is not None and self.status["run_state"] == "running"
 
     @classmethod
     def of(cls, status: StatusJson, silent_s: float = 0.0, home: Home | None = None, *, ended: bool = False) -> Self:
@@ -82,11 +93,11 @@ class Observation:
                 for one in proofs
             ]
         finished, removed = status.get("finished", False), status.get("run_state") == "removed"
-        failure, account = status.get("failure"), status.get("account")
-        return cls(status["name"], status, silent_s, proofs, finished, failure, ended, removed, account)
+        failure, account, verdicts = status.get("failure"), status.get("account"), status.get("verdicts", ())
+        return cls(status["name"], status, silent_s, proofs, finished, failure, ended, removed, account, verdicts)
 
 
-def headlines(nodes: Sequence[Observation]) -> list[HeadlineJson]:
+def headlines(nodes: Sequence[Observation], called: str = "nodes") -> list[HeadlineJson]:
     """Returns at most one headline of each kind, the most important first.
 
     The troubles of a node that another one has proven are left out, since its peers shut it out on purpose.
@@ -99,10 +110,11 @@ def headlines(nodes: Sequence[Observation]) -> list[HeadlineJson]:
         {"kind": "stopped", "text": _stop(nodes), "proofs": []},
         {"kind": "diverged", "text": _divergence(others), "proofs": []},
         {"kind": "stalled", "text": _silence(others) or _stall(others), "proofs": []},
+        {"kind": "rolled back", "text": _rollback(others), "proofs": []},
         {"kind": "proven", "text": _accusation(proofs), "proofs": proofs},
         *_standing_out(others, proven),
         {"kind": "removed", "text": _removal(nodes, proven), "proofs": []},
-        {"kind": "finished", "text": _end(nodes), "proofs": []},
+        {"kind": "finished", "text": _end(nodes, called), "proofs": []},
     ]
     return [one for one in found if one["text"]]
 
@@ -122,13 +134,20 @@ def _failure(nodes: Sequence[Observation]) -> str:
 
 
 def _stop(nodes: Sequence[Observation]) -> str:
-    for node in nodes:
-        if node.is_stopped and (status := node.status):
-            last = status["last_known"]
-            error = "" if last["error"] in (None, node.failure) else f" It has ended with an error: {last['error']}."
-            state = f"step {status['step']} of {status['steps']}, {_duration(last['seconds'])} ago"
-            return f"{node.name} does not run. This is its last known state, at {state}.{error}"
-    return ""
+    if not (stopped := [node for node in nodes if node.is_stopped]):
+        return ""
+    node, status = stopped[0], stopped[0].status
+    assert status is not None
+    last, unit = status["last_known"], unit_of(status.get("scores"))
+    error = "" if last["error"] in (None, node.failure) else f" It has ended with an error: {last['error']}."
+    state = f"{unit} {status['step']} of {status['steps']}, {_duration(last['seconds'])} ago"
+    now = "has started, but does not answer" if node.is_starting else "does not run"
+    return f"{node.name} {now}. It was last seen at {state}.{error}{_likewise(stopped[1:])}"
+
+
+def _rollback(nodes: Sequence[Observation]) -> str:
+    found = [(node, one["text"]) for node in nodes for one in node.verdicts if one["kind"] == ROLLED_BACK]
+    return f"{found[0][0].name}: {found[0][1]}.{_likewise([node for node, _ in found[1:]])}" if found else ""
 
 
 def _duration(seconds: float) -> str:
@@ -238,11 +257,11 @@ def _standing_out(nodes: Sequence[Observation], proven: Collection[str]) -> list
     return [{"kind": "stands out", "text": f"{text} {NO_PROOF}.", "proofs": [], "remedy": remedy}]
 
 
-def _end(nodes: Sequence[Observation]) -> str:
+def _end(nodes: Sequence[Observation], called: str) -> str:
     finished = [node.name for node in nodes if node.finished and not (node.failure or node.removed)]
     if len(finished) <= 1:
         return f"{finished[0]} has finished its run." if finished else ""
-    return f"{'All' if len(finished) == len(nodes) else f'{len(finished)} of'} {len(nodes)} nodes have finished."
+    return f"{'All' if len(finished) == len(nodes) else f'{len(finished)} of'} {len(nodes)} {called} have finished."
 
 
 def _removal(nodes: Sequence[Observation], proven: Collection[str]) -> str:

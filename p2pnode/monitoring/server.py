@@ -15,7 +15,6 @@ from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError
 from p2pnode.monitoring.dashboard import add_page, since_of
 from p2pnode.monitoring.host_check import check_host_header
-from p2pnode.monitoring.members.words import account_in, table_of
 from p2pnode.monitoring.metrics import render_metrics
 from p2pnode.outputs.status import StatusJson
 from p2pnode.system.json_text import dump_json
@@ -62,13 +61,15 @@ class AdminServer:
         """
         host, port = split_address(self.address)
         app = web.Application(middlewares=[check_host_header([host, *self._names])])
-        add_page(app)
+        add_page(app, self._last)
         app.router.add_get("/status", self._get_status)
         app.router.add_get("/metrics", self._get_metrics)
         app.router.add_get("/history", self._get_history)
         app.router.add_get("/healthz", self._get_health)
         app.router.add_get("/readyz", self._get_readiness)
-        self._runner = web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=_SHUTDOWN_S)
+        self._runner = web.AppRunner(
+            app, access_log=None, handle_signals=False, handler_cancellation=True, shutdown_timeout=_SHUTDOWN_S
+        )
         await self._runner.setup()
         try:
             loop = asyncio.get_running_loop()
@@ -94,13 +95,20 @@ class AdminServer:
         self._status, self._history, self._not_ready_reason = _unavailable, lambda _: {}, lambda: "stopped"
 
     async def _get_status(self, request: web.Request) -> web.Response:
-        answer = dict(status := self._status())
-        if "headlines" in request.query:
-            from p2pnode.monitoring.headlines import Observation, headlines  # Only the page asks for them.
+        return web.json_response(self._page() if "headlines" in request.query else self._status(), dumps=dump_json)
 
-            answer["headlines"] = headlines([Observation.of(status)])
-            answer["account_table"] = table_of(account_in(status))
-        return web.json_response(answer, dumps=dump_json)
+    def _page(self) -> Mapping[str, object]:
+        from p2pnode.monitoring.situation.page import page_of  # Only the page needs it.
+
+        return page_of(self._status())
+
+    def _page_history(self, since: int) -> Mapping[str, object]:
+        from p2pnode.monitoring.situation.page import with_table
+
+        return with_table(self._history(since))
+
+    async def _last(self) -> Mapping[str, object]:
+        return {"status": self._page(), "histories": [await asyncio.to_thread(self._page_history, 0)]}
 
     async def _get_metrics(self, request: web.Request) -> web.Response:
         status, accept = self._status(), request.headers.get("Accept", "")
@@ -110,8 +118,8 @@ class AdminServer:
 
     async def _get_history(self, request: web.Request) -> web.Response:
         # In a thread: the full history of a hundred members takes some 90 ms.
-        since = since_of(request)
-        text = await asyncio.to_thread(lambda: dump_json(self._history(since)))
+        since, history = since_of(request), self._page_history if "table" in request.query else self._history
+        text = await asyncio.to_thread(lambda: dump_json(history(since)))
         return web.json_response(text=text)
 
     async def _get_health(self, _: web.Request) -> web.Response:

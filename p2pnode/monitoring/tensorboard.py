@@ -73,25 +73,30 @@ class Scalars:
         self._folder = folder / name
         with disk_errors(self._folder):
             self._writer = SummaryWriter(str(self._folder))
-        self._written: tuple[int, float | None, float | None] = -1, None, None
+        self._step = -1
+        self._score: tuple[object, ...] = ()
 
     def note(self, status: StatusJson, *, last: bool = False) -> None:
-        """Write a status, if the node has taken enough steps or evaluated its model since the one before.
+        """Writes what is new in a status. A score stands at the step of its model; that of a kept model stands apart.
 
         Raises:
             DiskError: if the disk is full.
         """
-        point = status["step"], status["accuracy"], status["loss"]
-        is_spaced = status["steps"] > _POINTS_MAX and self._written[0] >= 0 and not last
-        if point[0] < self._written[0] + is_spaced * status["steps"] / _POINTS_MAX or point == self._written:
+        step, steps, scored = status["step"], status["steps"], status["evaluated_step"]
+        is_spaced = steps > _POINTS_MAX and self._step >= 0 and not last
+        if step < self._step + is_spaced * steps / _POINTS_MAX:
             return
-        self._written = point
-        scalars = {"test/accuracy": status["accuracy"], "test/loss": status["loss"]}
-        scalars |= {f"seconds/{phase}": seconds for phase, seconds in status["phases"].items()}
+        points: list[tuple[str, float | None, int | None]] = []
+        if step > self._step:
+            points += [(f"seconds/{phase}", seconds, step) for phase, seconds in status["phases"].items()]
+        group = "kept" if status["is_kept"] else "test"
+        if (score := (group, scored, status["accuracy"], status["loss"])) != self._score:
+            points += [(f"{group}/accuracy", status["accuracy"], scored), (f"{group}/loss", status["loss"], scored)]
+        self._step, self._score = step, score
         with disk_errors(self._folder):
-            for tag, value in scalars.items():
+            for tag, value, at in points:
                 if value is not None:
-                    self._writer.add_scalar(tag, value, status["step"])
+                    self._writer.add_scalar(tag, value, at)
             self._writer.flush()
 
     def note_curves(self, history: HistoryJson, first: int, steps: int) -> None:

@@ -74,7 +74,7 @@ class UsageReporter:
                 unlinked.extend([not self._is_connected(peer)] * steps)
 
     def _why_rare(self, peer: PeerId, report: Usage, *, final: bool) -> str:
-        rare = f"{report.counted} of {report.steps} steps, so the model is trained almost without it"
+        rare = f"only {report.counted} of the {report.steps} steps before this warning"
         if self._book.is_mostly_empty(peer):
             return f"most of its updates were empty, and it counted in {rare}. Remedy: ask that site for its warnings"
         state, run = self._knowledge(peer)

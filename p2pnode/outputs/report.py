@@ -133,7 +133,7 @@ class SiteOutcomeJson(TypedDict):
     failure: str | None
     """The cause and the remedy if the run failed."""
     round: int | None
-    """The best round, if the site holds the certified model of a chosen round."""
+    """The round of the site's final model, if that was chosen by its scores."""
     choice: NotRequired[ChoiceJson | None]
     """The models that the site can take."""
     calibration: CalibrationJson | None
@@ -250,6 +250,8 @@ class TestnetReportJson(TypedDict):
     """The names in the page."""
     summary: SummaryJson
     """The testnet's summary."""
+    kept: dict[str, int]
+    """For each node whose final model was chosen by its scores, the round of that model."""
     histories: dict[str, HistoryJson]
     """The history of each honest node that has stored one."""
     study_table: StudyTableJson | None

@@ -5,7 +5,7 @@ from typing import Literal, NotRequired, TypedDict, cast
 
 from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.insight import InsightJson
-from p2pnode.outputs.result import LoweredJson, PrivacyJson
+from p2pnode.outputs.result import LoweredJson, PrivacyJson, VerdictJson
 from p2pnode.outputs.scores import ScoresJson
 
 RunStateJson = Literal["running", "stopped", "finished", "failed", "removed", "died"]
@@ -207,6 +207,10 @@ class NodeStateJson(PositionJson):
     """The test loss of that evaluation."""
     evaluated_step: int | None
     """The number of steps that had trained the model of that evaluation."""
+    is_kept: bool
+    """Whether the run ends with that model in place of its last one, as after a rollback."""
+    verdicts: list[VerdictJson]
+    """The problems of the final model, as in the result."""
     diverged: str | None
     """The cause and the remedy while the model gives numbers that are not finite; otherwise null."""
     scores: ScoresJson | None

@@ -6,6 +6,9 @@ import sys
 from io import TextIOWrapper
 from pathlib import PurePath
 
+ID_DIGITS = 8
+"""Hexadecimal digits by which a proposal is shown. Fewer are enough to name one."""
+
 _STEERING = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """This pattern matches the characters that are escaped before they are printed.
 
@@ -48,3 +51,11 @@ def quoted(word: object) -> str:
 def quoted_name(name: str) -> str:
     """Returns the name of a column as one word of a shell. It always has quotes, which set it apart in a sentence."""
     return f"'{name}'" if (word := quoted(name)) == name else word
+
+
+def number(value: float | None, form: str) -> str:
+    """The formatted number, in scientific notation if it would read 0 but is not, or a dash for None."""
+    if value is None:
+        return "–"
+    text = f"{value:{form}}"
+    return text if not value or text.strip("-0.") else f"{value:.1e}"

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import re
 import time
 from contextlib import asynccontextmanager
 
@@ -23,7 +22,7 @@ from p2pnode.protocols.header import Slot
 from p2pnode.testbed.testnet import dashboard
 from p2pnode.testbed.testnet.dashboard import TestnetDashboard
 from p2pnode.testbed.testnet.testnet import NodeView
-from tests.browser import CUT_OFF, chromium, tab
+from tests.browser import CUT_OFF, PATIENT, chromium, tab
 from tests.loopback import PATIENCE_S, until
 from tests.made_up import proof
 from tests.member_updates import account, book_of, scaled
@@ -154,8 +153,8 @@ def test_page_shows_the_status_and_follows_it(browser):
     async def work(page, server, node):
         assert await page.text("#title") == "node0"
         assert "30 of 100" in await page.text("#now")
-        assert "90.1 %" in await page.text("#now")
-        assert "cdcdcdcd by node1, node2" in await page.text("#now")
+        assert "0.9012" in await page.text("#now")
+        assert "cdcdcdcd, approved by node1, node2" in await page.text("#now")
         assert "from step 12 on" in await page.text("#setting")
         states = {row[0]: row[1] for row in (await table(page, "#peers"))[1:]}
         assert states == {
@@ -170,7 +169,6 @@ def test_page_shows_the_status_and_follows_it(browser):
         rows = {row[0]: row for row in (await table(page, "#peers"))[1:]}
         assert [rows[name][2] for name in ("node1", "node5")] == ["100 %", "0 %"]
         assert float(rows["node6"][3].split()[0]) > 2 * float(rows["node1"][3].split()[0])
-        assert "late by 2 s" in rows["node3"][5]
         assert "equivocated: it signed two vectors for step 7" in await page.text("#evidence")
         assert "bb" * 32 in await page.text("#evidence")
         for chart in ("loss", "accuracy", "distance", "excluded", "time"):
@@ -189,15 +187,11 @@ def test_page_shows_the_status_and_follows_it(browser):
         await page.js("window.command = document.querySelector('#headlines code')")
         node.waited_s, node.late = 75.0, [{**node.late[0], "peer": "node6"}]
         await page.until("document.querySelector('header h2').innerText.startsWith('Stalled: node0 has waited 75 s')")
-        assert await page.text("#late") == "No other peer is late."
         assert await page.js("command.isConnected"), "a reader can select the command while the page changes"
         assert (await page.js("document.querySelector('#news').textContent")).startswith("Stalled")
         assert page.errors == []
 
     looking(browser, work)
-
-
-CLOCK = r"\d\d:\d\d:\d\d"
 
 
 def test_member_that_stands_out_has_a_headline_with_its_removal_and_a_row(browser, without_plots):
@@ -214,29 +208,29 @@ def test_member_that_stands_out_has_a_headline_with_its_removal_and_a_row(browse
 
 def test_late_peer_is_shown_and_read_out_once(browser, without_plots):
     async def work(page, server, node):
-        words = await page.text("#late")
-        late = rf"… node3 is late since {CLOCK}, for \d+\.\d s: slot 29\.0\.0 is missing, expected within 0\.5 s\. "
-        last = rf"Last message: echo of slot 28\.0\.0, at {CLOCK}, 3\.0 s ago\."
-        assert re.fullmatch(late + last, words), words
+        late = "node3, slot 29.0.0: waited 2.5 s, expected 0.5 s; last message: echo of slot 28.0.0, 3.0 s ago"
+        assert await page.text("#troubles dd") == late
         assert await page.js("document.title") == "node6 proven. node3 late. node0: step 30 of 100"
         # A peer that is late again is not read out again; another one is.
         aloud = await page.js("document.querySelector('#late-news').textContent")
-        assert re.fullmatch(rf"node3 is late since {CLOCK}; last message: echo of slot 28\.0\.0 at {CLOCK}\.", aloud)
+        assert aloud == f"Late: {late}"
         assert await page.js("document.querySelector('#late-news').getAttribute('role')") == "status"
         await page.js(
             "window.aloud = 0; new MutationObserver(() => window.aloud++)"
             ".observe(document.querySelector('#late-news'), {childList: true, characterData: true, subtree: true})"
         )
         was, node.late = node.late, []
-        await page.until("document.querySelector('#late').textContent === 'No other peer is late.'")
+        await page.until("!document.querySelector('#troubles').textContent")
         node.late = was
-        await page.until("document.querySelector('#late').textContent.includes('node3')")
+        await page.until("document.querySelector('#troubles').textContent.includes('node3')")
         assert await page.js("window.aloud") == 0
         node.late = [*was, {**was[0], "peer": "node1", "last_message": None}]
-        await page.until("document.querySelectorAll('#late li').length === 2")
-        assert "Last message: none." in await page.text("#late")
-        aloud = await page.js("document.querySelector('#late-news').textContent")
-        assert re.fullmatch(rf"node1 is late since {CLOCK}; last message: none\.", aloud)
+        await page.until("document.querySelector('#late-news').textContent.includes('node1')")
+        assert (await page.text("#troubles")).endswith("no message yet")
+        last = {"run_state": "stopped", "last_known": {"at": 1.0, "seconds": 5.0, "error": None}}
+        server._status = lambda: node.status() | last
+        await page.until("document.querySelector('#answer').textContent === 'Stopped.'")
+        assert late in await page.text("#troubles")
         assert page.errors == []
 
     looking(browser, work)
@@ -259,9 +253,6 @@ async def answering(views):
         task.cancel()
 
 
-PATIENT = "AbortSignal.timeout = () => new AbortController().signal;"
-
-
 def test_hanging_node_does_not_delay_the_page(browser, tmp_path, monkeypatch, without_plots):
     """A suspended process accepts connections but never answers."""
     monkeypatch.setattr(dashboard, "_NODE_TIMEOUT_S", 1e6)
@@ -273,23 +264,21 @@ def test_hanging_node_does_not_delay_the_page(browser, tmp_path, monkeypatch, wi
         node.late = []
         server = node.server()
         await server.start()
-        addresses = [server.address, f"127.0.0.1:{stopped.sockets[0].getsockname()[1]}"]
+        addresses = [f"127.0.0.1:{stopped.sockets[0].getsockname()[1]}", server.address]
         for view, address in zip(views, addresses, strict=True):
             view.home.path.mkdir()
             view.home.admin.write_text(address)
             view.status = {**node.status(), "name": view.name}
-        views[1].heard_at -= 60
-        async with answering(views[:1]), TestnetDashboard(views) as net, tab(browser, net.address, PATIENT) as page:
+        views[0].heard_at -= 60
+        async with answering(views[1:]), TestnetDashboard(views) as net, tab(browser, net.address, PATIENT) as page:
             await page.show("light")
             await asyncio.wait_for(asked.wait(), PATIENCE_S)
-            await page.until("document.querySelector('#late').textContent === 'No other peer is late.'")
-            assert (await table(page, "#nodes"))[2][1].startswith("no answer for ")
-            # The outdated status of the hanging node does not count.
+            await page.until("document.querySelector('#now-heading').textContent === 'Now at node1'")
+            assert (await table(page, "#nodes"))[1][1].startswith("no answer for ")
             views[1].status["late"] = Node().late
-            views[0].status = {**node.status(), "late": [{**Node().late[0], "peer": "node1"}]}
-            await page.until("document.querySelector('#late').textContent.includes('… node1 is late since')")
-            assert (await page.text("#late")).endswith("Reported by node0.")
-            assert "node3" not in await page.text("#late")
+            await page.until("document.querySelector('#troubles').textContent.includes('node3')")
+            await page.choose("#observer", "node0")
+            await page.until("document.querySelector('#now-heading').textContent === 'Last known state at node0'")
         stopped.close()
         await server.stop()
 
@@ -304,7 +293,6 @@ def test_no_text_is_cut_off_with_64_members_of_which_10_are_proven(browser):
             await page.show("light", width)
             await page.until(f"!{CUT_OFF}.length")
         assert await page.js("document.querySelector('#headlines').innerText.split('verify-evidence').length") == 11
-        assert await page.js("document.querySelectorAll('#late li').length") == 4
         await page.js("document.querySelector('#pause').click()")
         assert await page.js(f"document.querySelector('#peers').className = ''; {CUT_OFF}.length") > 0
 
@@ -388,7 +376,7 @@ def test_page_contacts_only_its_own_server(browser):
         await page.until("document.querySelector('#distance').data[1].x.length > 0")
         own = f"http://{server.address}/"
         assert [address for address in page.requests if not address.startswith((own, "data:", "blob:"))] == []
-        await until(lambda: f"{own}history?since=26" in page.requests)  # only steps that are new or may change
+        await until(lambda: f"{own}history?table&since=26" in page.requests)  # only steps that are new or may change
 
         received = []
 
@@ -583,7 +571,7 @@ def test_testnet_page_shows_every_node_and_its_view(browser, tmp_path, warm):
             views[1].exit = 0
             await servers[1].stop()
             await page.until("document.querySelector('#distance').data[1].x.at(-1) === 30.5")
-            await page.until("document.querySelector('#nodes').rows[2].innerText.includes('ended, exit code 0')")
+            await page.until("document.querySelector('#nodes').rows[2].innerText.includes('stopped')")
             assert page.errors == []
             await servers[0].stop()
 

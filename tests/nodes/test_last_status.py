@@ -69,11 +69,10 @@ def test_views_show_a_stopped_run_and_a_killed_one_and_no_probe_passes(tmp_path,
         assert not mismatches(found, StatusJson)
         code, out, _ = call("status", place.path)
         assert code == call("status", place.path, "--probe", "live")[0] == 1
-        assert out.startswith(
-            f"stopped       node0 does not run. This is its last known state, at step {found['step']}"
-        )
+        unit = "round" if found["scores"] else "step"
+        assert out.startswith(f"stopped       node0 does not run. It was last seen at {unit} {found['step']}")
         assert ("died without a word" in out) == (state == "died")
-        assert found["loss"] is None or f"0.2500 after {'round' if found['scores'] else 'step'}" in out
+        assert found["loss"] is None or f"0.2500 after {unit}" in out
         assert call("report", place.path)[0] == 0
         assert f" {found['step']} of 50, " in place.report.read_text().partition("</header>")[0]
         status, history = asyncio.run(page_of(place))

@@ -8,6 +8,7 @@ import pytest
 import uvloop
 
 from p2pnode.config.genesis import Genesis
+from p2pnode.legacy.keys import present_history
 from p2pnode.node.rounds.certified.certificate import verify_model
 from p2pnode.node.rounds.scores.claims import Claim, Score, decode, encode, is_ruined
 from p2pnode.storage.homes.kept_models import model_file
@@ -132,3 +133,21 @@ def test_sites_certify_the_earlier_model_say_so_and_keep_the_last(tmp_path, call
     assert call("verify-model", tmp_path / "model.safetensors", "--genesis", home.genesis)[0] == 0
     assert call("export", home.path, tmp_path / "last.safetensors", "--kept", "9")[0] == 0
     assert np.array_equal(weights.read(tmp_path / "last.safetensors")[0]["0.weight"], last)
+
+
+@long
+@pytest.mark.parametrize("scoring", [{"rollback": True}, {"keep_best": True}])
+def test_each_score_stands_at_the_round_of_its_model(tmp_path, call, scoring):
+    home, _ = homes = homes_for(tmp_path / "net", 2, 0, **scoring)
+    result, _ = uvloop.run(to_the_end(homes))
+    best, history = result.scores["best"]["round"], json.loads(home.history.read_text())
+    true = {one["round"]: one["own"]["loss"] for one in result.scores["rounds"]}
+    curve = {one["step"]: one["loss"] for one in present_history(history)["measured"]}
+    assert curve == pytest.approx({step: true[step] for step in (*curve, 9)}, rel=1e-3)
+    status = json.loads(call("status", home.path, "--json")[1])
+    assert (status["evaluated_step"], status["is_kept"], status["loss"]) == (best, True, result.loss)
+    printed = call("status", home.path)[1]
+    assert f"{result.loss:.4f} after round {best}" in printed
+    assert printed.startswith("rolled back") == ("rollback" in scoring)
+    history["measured"][-1]["loss"] = float(f"{result.loss:.4g}")  # as earlier releases wrote it
+    assert 9 not in [one["step"] for one in present_history(history)["measured"]]

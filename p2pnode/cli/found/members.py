@@ -19,7 +19,6 @@ from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.found import addresses, admissions
 from p2pnode.cli.found.consent import has_terminal, require_yes
 from p2pnode.cli.found.network_view import NetworkView, NewF, Steps, still_missing
-from p2pnode.cli.rendering.cells import ID_DIGITS
 from p2pnode.config.changes import ChangeDocument, describe
 from p2pnode.config.genesis import Member
 from p2pnode.config.identity.passphrase import passphrase_prompt
@@ -35,6 +34,7 @@ from p2pnode.node.membership.removals import removals
 from p2pnode.outputs.account import RemovalJson
 from p2pnode.storage import proposals as files
 from p2pnode.system.network_name import network_name
+from p2pnode.system.user_text import ID_DIGITS
 
 commands = typer.Typer(
     name="members", help="Change the members, f or the schedule while the network learns.", no_args_is_help=True

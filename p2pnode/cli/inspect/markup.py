@@ -20,6 +20,11 @@ def tag(name: str, /, *parts: str, **attributes: str) -> Html:
     return Html(f"<{name}{stated}>{joined(*parts)}</{name}>")
 
 
+def with_code(text: str) -> Html:
+    """Returns a message of the terminal, with each command between backticks as code."""
+    return joined(*(tag("code", part) if place % 2 else part for place, part in enumerate(text.split("`"))))
+
+
 def gap(words: str) -> Html:
     """Returns the words that say why a figure is missing."""
     return tag("span", words, class_="gap")

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from html import escape
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ from p2pnode.cli.inspect import (
     site_page,
     study,
 )
-from p2pnode.cli.inspect.markup import Html, joined, section, tag
+from p2pnode.cli.inspect.markup import Html, joined, section, tag, with_code
 from p2pnode.cli.inspect.runs import chosen_run, refuse_choice
 from p2pnode.cli.inspect.site_report import read_results, site_report, without_folders
 from p2pnode.cli.inspect.testnet_folder import REMEDY, TestnetFolder, names_of_home
@@ -37,6 +38,7 @@ from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.legacy.keys import present_history
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
+from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.monitoring.members.words import account_in
 from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.node.endings.record import read_record
@@ -59,6 +61,7 @@ from p2pnode.outputs.summary import NewtonJson
 from p2pnode.sitedata.fit_record import read_fit
 from p2pnode.sitedata.study_table import ALL_SITES
 from p2pnode.storage.homes.default_run import NoMainRun, default_run
+from p2pnode.storage.homes.model_record import ending_of
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import exists
@@ -330,9 +333,11 @@ def _testnet(testnet: TestnetFolder) -> tuple[TestnetReportJson, _Study]:
         "title": testnet.path.name,
         "study": found.for_scripts(),
         "summary": summary,
+        "kept": {run.path.name: one.round for run in testnet.runs if (one := ending_of(run)) and one.is_chosen},
         "histories": {
             name: as_history(present_history(read_results(home.history, REMEDY)))
-            for name, home in testnet.homes.items()
+            # The report opens with the first node's view, which should reach to the end.
+            for name, home in sorted(testnet.homes.items(), key=lambda pair: not exists(pair[1].result))
             if exists(home.history)  # a node that was killed has none
         },
         "study_table": found.table,
@@ -428,7 +433,7 @@ def _page(data: _Data, found: _Study) -> str:
         "TITLE": escape(data["title"]),
         "SETTING": "",
         "NOSCRIPT": "This report needs JavaScript.",
-        "OPENING": page[page.index(_section("scores")) : page.index(_section("course"))],
+        "OPENING": "",
         "HEADLINES": preferred_page.notice(found.preferred, found.names) + found.headlines(),
         "STUDY": (sections := found.sections()),
         "ADDS": "" if found.left_out is None else left_out_page.additions(found.left_out, found.names),
@@ -439,7 +444,15 @@ def _page(data: _Data, found: _Study) -> str:
         "SCRIPTS": "\n".join(f"<script>{text}</script>" for text in texts),
     }
     if data["kind"] == "testnet":
-        parts["HEADLINES"] += site_page.account_notice(account := account_in(data["summary"]))
+        summary = data["summary"]
+        honest = [Observation(one["name"], verdicts=one.get("verdicts") or ()) for one in summary["honest"]]
+        for one in headlines(honest):
+            parts["HEADLINES"] += tag("p", with_code(f"{one['kind'].capitalize()}: {one['text']}"), class_="state late")
+        parts["HEADLINES"] += site_page.account_notice(account := account_in(summary))
+        for name, history in islice(data["histories"].items(), 1):
+            parts["OPENING"] = site_page.scores_section(
+                history.get("scores"), name, history["members"], None, found.names
+            )
         parts["CLOSING"] = site_page.account_section(account)
     if data["kind"] == "site" and (site := data["site"]):
         parts["HEADLINES"] += site_page.account_notice(site["account"])
@@ -450,14 +463,14 @@ def _page(data: _Data, found: _Study) -> str:
             "CLOSING": site_page.closing(data["title"], site),
         }
         words, state = site_page.outcome(site)
-        line = tag("p", tag("a", words, href="#summary-heading"), class_=f"state {state}")
+        line = tag("p", tag("a", with_code(words), href="#summary-heading"), class_=f"state {state}")
         if site["early_end"]:
             parts["HEADLINES"] = line + parts["HEADLINES"]
         elif sections and state != "good":  # the section with these words comes after those of the study
             parts["HEADLINES"] += line
     elif found.failure is not None:
         words = f"The run failed: {without_folders(Home(Path()))(found.failure).rstrip('.')}."
-        parts["HEADLINES"] = tag("p", words, class_="state banned") + parts["HEADLINES"]
+        parts["HEADLINES"] = tag("p", with_code(words), class_="state banned") + parts["HEADLINES"]
     frame = (ASSETS / "report.html").read_text(encoding="utf-8")
     return re.sub(r"@([A-Z]+)@", lambda found: parts[found[1]], frame)
 

@@ -4,11 +4,12 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
 
-from p2pnode.cli.inspect.markup import Html, gap, html_table, joined, section, tag
+from p2pnode.cli.inspect.markup import Html, gap, html_table, joined, section, tag, with_code
 from p2pnode.cli.inspect.study import SOURCES
 from p2pnode.cli.rendering.names import Names
 from p2pnode.export import contribution_words
 from p2pnode.monitoring.members.words import describe_removal, findings_of, table_of
+from p2pnode.monitoring.situation.page import figure, percent, scores_table, short
 from p2pnode.node.final_weights.own_runs import export_command
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.outputs.account import AccountJson
@@ -17,7 +18,7 @@ from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.joining import JoiningJson
 from p2pnode.outputs.report import CertificateJson, SiteJson, WarningJson
 from p2pnode.outputs.result import PrivacyJson
-from p2pnode.outputs.scores import ScoreJson
+from p2pnode.outputs.scores import ScoresJson
 from p2pnode.outputs.study import GroupJson, QuantityJson, StudyTableJson
 from p2pnode.sitedata.evaluation.comparison import format_of
 from p2pnode.sitedata.evaluation.measures import number_format
@@ -42,9 +43,8 @@ def setting(site: SiteJson) -> str:
 
 def opening(name: str, site: SiteJson, joining: JoiningJson | None, names: Names = _OWN_NAMES) -> Html:
     """The result, the scores, the warnings and the site's curves, of the parts of a `site_report`."""
-    return joined(
-        _result(site, joining), _choice(site.get("choice")), _scores(name, site, names), _warnings(site), _curves()
-    )
+    scores = scores_section(site["scores"], name, [one["name"] for one in site["members"]], site["left_out"], names)
+    return joined(_result(site, joining), _choice(site.get("choice")), scores, _warnings(site), _curves())
 
 
 def closing(name: str, site: SiteJson) -> Html:
@@ -120,7 +120,7 @@ def _higher(column: QuantityJson, low: int, group: GroupJson) -> str:
     if isinstance(mean, str):
         return _missing(mean)
     if isinstance(rows, str) or isinstance(empty, str):
-        return _percent(mean - low, 1)
+        return percent(mean - low, 1)
     return _count(round((mean - low) * (rows - empty)), rows)
 
 
@@ -133,7 +133,7 @@ def _count(count: float | str, rows: float | str = 0) -> str:
     """A count with its share of the rows, if they are known. A text in its place says why there is no count."""
     if isinstance(count, str):
         return _missing(count)
-    return f"{count:,}" if isinstance(rows, str) or not (rows and count) else f"{count:,} ({_percent(count / rows, 1)})"
+    return f"{count:,}" if isinstance(rows, str) or not (rows and count) else f"{count:,} ({percent(count / rows, 1)})"
 
 
 def _means_and_deviations(columns: Sequence[QuantityJson], groups: Sequence[GroupJson]) -> list[str]:
@@ -164,10 +164,10 @@ def _result(site: SiteJson, joining: JoiningJson | None) -> Html:
     if site["metrics"] and "accuracy" not in site["metrics"]:  # it only repeats the first metric, such as a C-index
         del metrics["accuracy"]
     local_steps = f" of {site['local_steps']} local steps" if site["local_steps"] > 1 else ""
-    scored = site["early_end"] and site["early_end"]["scored_step"]
+    scored = site["early_end"]["scored_step"] if site["early_end"] else site["round"]
     when = "" if scored is None else f" after {unit} {scored}"
     facts = {
-        **{f"{metric} here{when}": _figure(metric, value) for metric, value in metrics.items() if value is not None},
+        **{f"{metric} here{when}": figure(metric, value) for metric, value in metrics.items() if value is not None},
         "samples here": samples and f"{samples['trains_on']} to train, {samples['tests_on']} to test",
         "calibration here": site["calibration"] and _calibration(site["calibration"]),
         "members": f"{sum(bool(one['key']) for one in site['members'])}, of which {site['f']} may be faulty",
@@ -187,9 +187,9 @@ def _result(site: SiteJson, joining: JoiningJson | None) -> Html:
     return section(
         "summary",
         "Result",
-        tag("p", words, id="outcome", class_=f"state {state}"),
+        tag("p", with_code(words), id="outcome", class_=f"state {state}"),
         tag("dl", *pairs, id="facts"),
-        *(tag("p", _sentence(text)) for text in (*remarks, *_absences(site)) if text),
+        *(tag("p", with_code(_sentence(text))) for text in (*remarks, *_absences(site)) if text),
         *(tag("p", _sentence(text), class_="state late") for text in lacking),
     )
 
@@ -229,7 +229,9 @@ def outcome(site: SiteJson) -> tuple[str, str]:
         how = {"died": "has died", "failed": "has ended with an error"}.get(end["state"], "has stopped")
         return f"The node {how} before the end of the run. This is its last known state: {place}, {end['at']}.", "late"
     certificate, kept, steps = site["certificate"], site["round"], site["steps"]
-    if certificate is None:
+    if kept is not None and site["unit"] == "step":
+        words = f"The run finished, and this site went back to its model of step {kept} of {steps}."
+    elif certificate is None:
         words = f"The run finished with the model of step {site['seen'][-1][1] if site['seen'] else steps}."
     elif certificate["problem"]:
         return "The run finished, but this site’s model is not certified.", "banned"
@@ -251,49 +253,18 @@ def _absences(site: SiteJson) -> Iterable[str]:
         yield f"The model is from before round {seen[0][0]}, the first that this site saw"
 
 
-def _scores(me: str, site: SiteJson, names: Names) -> Html:
-    if not (scores := site["scores"]):
+def scores_section(
+    scores: ScoresJson | None, me: str, members: Sequence[str], left_out: str | None, names: Names
+) -> Html:
+    """Returns the latest scores of the common model as the site `me` has them, and the places for their charts."""
+    if (shown := scores_table(scores, me, members, left_out, names.site)) is None:
         return Html()
-    entries = [entry for entry in (*scores.get("rounds", ()), scores.get("final")) if entry]
-    if not entries:
-        return Html()
-    last = next((entry for entry in reversed(entries) if entry["all"]), entries[-1])
-    together, sites = last["all"], ({me: last["own"]} if last["own"] else {}) | last["sites"]
-    measures = list(dict.fromkeys(name for one in (together, *sites.values()) if one for name in one["metrics"]))
-
-    def row(label: str, score: ScoreJson | None) -> list[str]:
-        if score is None:
-            return [label, *["–"] * (2 + len(measures))]
-        figures = (_figure(name, score["metrics"].get(name)) for name in measures)
-        return [label, str(score["samples"] or "–"), _number(score["loss"]), *figures]
-
-    def label(name: str) -> str:
-        remarks = {
-            "this site": name == me,
-            "left out": name == site["left_out"],
-            "no score": name not in sites and name != site["left_out"],
-            "not shared": name in sites and name not in (*last["sites"], site["left_out"]),
-            "on its training data": name in sites and not sites[name]["held_out"],
-        }
-        found = ", ".join(remark for remark, holds in remarks.items() if holds)
-        return f"{names.site(name)} ({found})" if found else names.site(name)
-
-    shown = dict.fromkeys([*(one["name"] for one in site["members"]), *sites]) if together else sites
-    rows = [*([row("all sites", together)] if together else []), *(row(label(name), sites.get(name)) for name in shown)]
-    model = "The final model, of" if last is scores["final"] else "The common model after"
-    by = "each site measured it on its own data" if together else "this site measured it"
-    stop = scores["stopped_after"]
-    stopped = "" if stop is None else f" The network stopped early, after round {stop + 1}."
-    claims = (
-        "Each score is a signed claim, which nobody else can check. The figure for all sites is their mean, weighted "
-        "by samples, so one false claim can move it. "
-    )
     return section(
         "scores",
         "Scores of the common model",
-        tag("p", f"{model} round {last['round']}, as {by}.{stopped}"),
-        html_table("scores", ["site", "samples", "loss", *measures], rows, class_="summed" if together else ""),
-        tag("p", claims if together else "", scores["best"]["note"] if scores["best"] else "", class_="note"),
+        tag("p", shown["opening"]),
+        html_table("scores", shown["head"], shown["rows"], class_="summed" if shown["is_summed"] else ""),
+        tag("p", shown["note"], class_="note"),
         _charts({"scores-loss": "Loss at each site, by round", "scores-metric": "First metric at each site, by round"}),
         id="scores",
     )
@@ -303,7 +274,7 @@ def _warnings(site: SiteJson) -> Html:
     def item(warning: WarningJson) -> Html:
         step, times, text = warning["step"], warning["times"], warning["text"]
         when = ", ".join(filter(None, [f"from {site['unit']} {step}" * bool(step), f"{times} times" * (times > 1)]))
-        words = tag("strong", warning["event"]), when and f" ({when})", _sentence(text and f": {text}")
+        words = tag("strong", warning["event"]), when and f" ({when})", with_code(_sentence(text and f": {text}"))
         return tag("li", *words, " ", tag("code", warning["code"]))
 
     note = "" if site["warnings"] else "None."
@@ -334,7 +305,7 @@ def _members(me: str, site: SiteJson) -> Html:
             tag("code", one["key"]) if one["key"] else gone.get(one["name"], "it has left"),
             f"{one['counted']}{of}",
             *([_share_of_model(one["name"], record)] if record else []),
-            _percent(pulls.get(one["name"]), 0),
+            percent(pulls.get(one["name"]), 0),
             *(["yes" if one["name"] in signers else "no"] if signers else []),
         ]
         for one in site["members"]
@@ -357,7 +328,7 @@ def _members(me: str, site: SiteJson) -> Html:
 
 
 def _share_of_model(name: str, record: ContributionsJson) -> str:
-    return _percent(record["members"][name]["share"], 0) if name in record["members"] else _DASH
+    return percent(record["members"][name]["share"], 0) if name in record["members"] else _DASH
 
 
 def _certificate(found: CertificateJson | None) -> Html:
@@ -384,8 +355,8 @@ def _certificate(found: CertificateJson | None) -> Html:
 def _leaves(site: SiteJson) -> Html:
     note = "No sample and no code was sent. The other members received the following, unless a row names someone else."
     if site["bytes_sent"]:
-        note += f" In all, the node sent {_number(site['bytes_sent'] / 1e6)} MB."
-    rows = [[one["topic"], one["text"]] for one in site["leaves"]]
+        note += f" In all, the node sent {short(site['bytes_sent'] / 1e6)} MB."
+    rows = [[one["topic"], with_code(one["text"])] for one in site["leaves"]]
     table = html_table("leaves", ["what", "in detail"], rows, cells="words", id="leaves")
     return section("leaves", "What left this site", tag("p", note), table)
 
@@ -400,18 +371,6 @@ def _sentence(text: str) -> str:
     return text if text.endswith((".", "?", "!")) else f"{text}."
 
 
-def _figure(measure: str, value: float | None) -> str:
-    return _percent(value, 1) if measure == "accuracy" else _number(value)
-
-
 def _spent(privacy: PrivacyJson) -> str:
     caveat = "; with shared noise, which rests on the other members and has no outside audit"
-    return f"ε = {_number(privacy['epsilon'])}, δ = {privacy['delta']}" + caveat * ("rests_on_shared_noise" in privacy)
-
-
-def _number(value: float | None) -> str:
-    return "–" if value is None else f"{float(f'{value:.3g}'):g}"
-
-
-def _percent(value: float | None, digits: int) -> str:
-    return "–" if value is None else f"{100 * value:.{digits}f} %"
+    return f"ε = {short(privacy['epsilon'])}, δ = {privacy['delta']}" + caveat * ("rests_on_shared_noise" in privacy)

@@ -39,7 +39,7 @@ from p2pnode.outputs.report import (
     WarningJson,
 )
 from p2pnode.outputs.result import ResultJson, as_result
-from p2pnode.storage.homes.model_record import best_round
+from p2pnode.storage.homes.model_record import Ending, ending_of
 from p2pnode.storage.homes.run_files import step_of
 from p2pnode.storage.homes.run_sets import stating_its_set
 from p2pnode.system.files import exists
@@ -83,7 +83,7 @@ def site_report(home: Home, estimates: EstimatesJson | None = None, last: LastSt
         early_end = _early_end(home, result, last)
         site = {
             **_setting(genesis, plain),
-            **_outcome(home, result, plain),
+            **_outcome(result, None if last else ending_of(home), plain),
             "early_end": early_end,
             "members": _members(genesis, result),
             "contributions": None if last else _contributions(home, genesis),
@@ -146,13 +146,13 @@ def _setting(genesis: Genesis, plain: Callable[[str], str]) -> SiteSettingJson:
     }
 
 
-def _outcome(home: Home, result: ResultJson, plain: Callable[[str], str]) -> SiteOutcomeJson:
+def _outcome(result: ResultJson, ending: Ending | None, plain: Callable[[str], str]) -> SiteOutcomeJson:
     failure = result.get("failure")
     return {
         "began": _date(result.get("first_step_at")),
         "ended": _date(result.get("last_step_at")),
         "failure": None if failure is None else plain(failure),
-        "round": best_round(home),
+        "round": ending.round if ending is not None and ending.is_chosen else None,
         "choice": result.get("choice"),
         "calibration": result.get("calibration"),
         "roc": result.get("roc"),

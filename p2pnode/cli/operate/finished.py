@@ -1,4 +1,4 @@
-"""Reads what `status` and `top` show of a node that has finished or stopped, and so no longer answers."""
+"""Reads what `status` and `top` show of a node that has finished, and so no longer answers."""
 
 from contextlib import suppress
 from dataclasses import dataclass
@@ -6,11 +6,10 @@ from dataclasses import dataclass
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.monitoring.headlines import Observation
-from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import RunRecord
 from p2pnode.outputs.result import ResultJson, as_result
-from p2pnode.outputs.status import ProofJson, StatusJson
+from p2pnode.outputs.status import ProofJson
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +38,7 @@ class FinishedNode:
             failure=failure,
             removed=removed,
             account=self.result.get("account"),
+            verdicts=self.result.get("verdicts", ()),
         )
 
 
@@ -60,22 +60,3 @@ def finished_node(home: Home) -> FinishedNode | None:
             step = step_of(run.files.checkpoint) or steps
             return FinishedNode(name, step, steps, record, as_result(result), proofs)
     return None
-
-
-def last_known(home: Home) -> tuple[StatusJson, LastStatus] | None:
-    """Returns the last status of the home's present run, marked as such, and its source.
-
-    It is None if the node has saved none, or if the run's record says that the node runs.
-
-    Raises:
-        ConfigError: if a later release wrote the home's files.
-    """
-    from p2pnode.storage.homes.run_files import genesis_in
-    from p2pnode.storage.homes.runs import Runs
-
-    if (genesis := genesis_in(home.genesis)) is None or (run := Runs(home).of(genesis)) is None:
-        return None
-    record, last = read_record(home), LastStatus.load(run.files, genesis)
-    if last is None or record.state == "running":
-        return None
-    return {**last.marked(record), "steps": genesis.training.steps}, last

@@ -7,17 +7,21 @@ from contextlib import suppress
 from aiohttp import web
 
 from p2pnode.cli.console import print_status
-from p2pnode.cli.operate.finished import last_known
 from p2pnode.config.site.home import Home
+from p2pnode.errors import P2PNodeError
 from p2pnode.legacy.keys import present_history
+from p2pnode.monitoring.client import node_status, query_node
 from p2pnode.monitoring.server import AdminServer
-from p2pnode.node.endings.last_status import LastStatus
+from p2pnode.node.endings.last_status import LastStatus, last_known
 from p2pnode.outputs.status import StatusJson
 from p2pnode.storage.homes.run_files import about
 
+_TIMEOUT_S = 2.0
+"""The page waits twice as long."""
+
 
 def last_known_server(home: Home) -> AdminServer:
-    """Returns a server on a free port of localhost. It answers 503 while the node runs again.
+    """Returns a server on a free port of localhost. While the node runs again, it passes the node's answers on.
 
     It takes neither the node's address nor its file `admin`, so no health check mistakes it for the node.
     """
@@ -27,7 +31,14 @@ def last_known_server(home: Home) -> AdminServer:
             raise web.HTTPServiceUnavailable
         return found
 
+    def latest() -> StatusJson:
+        with suppress(P2PNodeError):
+            return node_status(home, _TIMEOUT_S)
+        return known()[0]
+
     def history(since: int) -> Mapping[str, object]:
+        with suppress(P2PNodeError):
+            return query_node(home, f"/history?since={since}", _TIMEOUT_S)
         (status, last), stored = known(), about(home.history)
         stored = present_history(stored) if "steps" in stored else {}
         members = [one["name"] for one in status["account"]["members"]]
@@ -36,7 +47,7 @@ def last_known_server(home: Home) -> AdminServer:
         kept = {key: [one for one in stored.get(key, ()) if one["step"] >= since] for key in ("steps", "measured")}
         return {**none, **stored, **kept, "evidence": status["proofs"], "scores": last.beyond["scores"]}
 
-    return AdminServer("127.0.0.1:0", lambda: known()[0], lambda: "the node does not run", history)
+    return AdminServer("127.0.0.1:0", latest, lambda: "the node does not run", history)
 
 
 def serve_last_known(home: Home) -> None:

@@ -9,7 +9,7 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.console import answer, print_result, print_status
-from p2pnode.cli.operate.finished import FinishedNode, finished_node, last_known
+from p2pnode.cli.operate.finished import FinishedNode, finished_node
 from p2pnode.cli.operate.top import EVERY_S, homes_of
 from p2pnode.cli.operate.top import show as show_nodes
 from p2pnode.cli.options import one_of
@@ -25,6 +25,7 @@ from p2pnode.findings import Finding
 from p2pnode.monitoring.client import NodeNotRunning, node_status, query_node
 from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.monitoring.members.words import account_in
+from p2pnode.node.endings.last_status import last_known
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import DIED
 from p2pnode.outputs.status import StatusJson
@@ -228,10 +229,10 @@ def _print_ended(home: Home, node: FinishedNode | None, *, as_json: bool) -> boo
     """Prints the result of a node that does not run, or else its last status. Returns False if it has left neither."""
     if node is not None and not as_json:
         answer.print(Headlines(headlines([node.observation])), soft_wrap=True)
-        answer.print(final_status(node.name, node.result, home.result, node.record.script))
+        answer.print(final_status(node.name, node.result, home, node.record.script))
         answer.print(account_table(account_in(node.result)))
         return True
-    if (known := last_known(home)) is None:
+    if (known := last_known(home)) is None or known[0]["run_state"] == "running":
         return False
     if as_json:
         print_result(known[0], str, as_json=True)

@@ -21,7 +21,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.operate.finished import FinishedNode, finished_node
-from p2pnode.cli.rendering.cells import ID_DIGITS, few, number
+from p2pnode.cli.rendering.cells import few
 from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError
@@ -33,6 +33,7 @@ from p2pnode.node.endings.states import RunRecord
 from p2pnode.outputs.status import LatePeerJson, MissingPeerJson, ProposalJson, StatusJson
 from p2pnode.system.files import exists
 from p2pnode.system.json_text import dump_json
+from p2pnode.system.user_text import ID_DIGITS, number
 
 EVERY_S = 0.5
 """Interval of queries and updates: a late peer shows within a second."""

@@ -9,9 +9,6 @@ from rich.text import Text
 from p2pnode.outputs.insight import LimitJson, UsedByPeersJson
 from p2pnode.outputs.result import PrivacyJson
 
-ID_DIGITS = 8
-"""Hexadecimal digits by which a proposal is shown. Fewer are enough to name one."""
-
 
 def pairs(title: str, rows: Mapping[str, str | Text]) -> Table:
     """A table of names and values."""
@@ -21,14 +18,6 @@ def pairs(title: str, rows: Mapping[str, str | Text]) -> Table:
     for name, value in rows.items():
         table.add_row(name, value)
     return table
-
-
-def number(value: float | None, form: str) -> str:
-    """The formatted number, in scientific notation if it would read 0 but is not, or a dash for None."""
-    if value is None:
-        return "–"
-    text = f"{value:{form}}"
-    return text if not value or text.strip("-0.") else f"{value:.1e}"
 
 
 def few(words: Sequence[str], most: int = 2) -> str:

@@ -14,6 +14,7 @@ _STYLES = {
     "failed": "bold red",
     "stopped": "bold yellow",
     "diverged": "bold red",
+    "rolled back": "bold yellow",
     "removed": "bold",
     "stalled": "bold yellow",
     "proven": "bold magenta",

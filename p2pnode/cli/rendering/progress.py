@@ -10,8 +10,9 @@ from rich.progress import Progress as RichProgress
 from rich.table import Table
 from rich.text import Text
 
-from p2pnode.cli.rendering.cells import exit_code, few, number
+from p2pnode.cli.rendering.cells import exit_code, few
 from p2pnode.cli.rendering.headlines import Headlines
+from p2pnode.system.user_text import number
 
 if TYPE_CHECKING:
     from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig

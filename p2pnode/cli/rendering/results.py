@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING
 from rich.table import Table
 from rich.text import Text
 
-from p2pnode.cli.rendering.cells import backdoor_success, number, pairs
+from p2pnode.cli.rendering.cells import backdoor_success, pairs
 from p2pnode.findings import FindingJson
 from p2pnode.outputs.export import MeasuredJson
+from p2pnode.system.user_text import number
 
 if TYPE_CHECKING:
     from p2pnode.taggants.signing import SignedDataJson

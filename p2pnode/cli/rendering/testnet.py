@@ -9,7 +9,7 @@ from rich.text import Text
 
 from p2pnode.cli import scores, unequal_sites
 from p2pnode.cli.console import fits
-from p2pnode.cli.rendering.cells import backdoor_success, exit_code, few, mib, number, privacy_spent, used_by_peers
+from p2pnode.cli.rendering.cells import backdoor_success, exit_code, few, mib, privacy_spent, used_by_peers
 from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.monitoring.members.words import account_in
@@ -23,6 +23,7 @@ from p2pnode.outputs.summary import (
     SummaryJson,
 )
 from p2pnode.sitedata.wording import counted
+from p2pnode.system.user_text import number
 
 
 def opening(result: SummaryJson) -> Headlines:

@@ -9,8 +9,6 @@ const Draw = (() => {
   const TABLE_STEPS = 12;
   const STEPS_MAX = 4000;
   const CROWD = 16; // more members get smaller marks, and no legend of their curves
-  const LATE_MAX = 3; // late peers with a line of their own
-  const SILENT_S = 2; // without an answer
   const STATES = {
     good: ["✓", "in step"],
     late: ["…", "late"],
@@ -56,8 +54,6 @@ const Draw = (() => {
         const cell = element(column ? "td" : "th");
         if (!column) cell.scope = "row";
         if (words.includes(column)) cell.classList.add("words");
-        cell.dataset.column = head[column];
-        cell.classList.toggle("empty", content === "–");
         cell.append(content);
         made.append(cell);
       });
@@ -71,8 +67,15 @@ const Draw = (() => {
     for (const one of document.querySelectorAll(".scroll > table")) {
       one.classList.remove("stacked");
       one.classList.toggle("stacked", one.offsetWidth > one.parentElement.clientWidth + 1);
+      if (!one.classList.contains("stacked")) continue;
+      for (const cell of one.querySelectorAll("td")) {
+        cell.dataset.column = one.tHead.rows[0].cells[cell.cellIndex].textContent;
+        cell.classList.toggle("empty", !cell.firstElementChild && ["", "–"].includes(cell.textContent));
+      }
     }
   }
+  addEventListener("resize", fitTables);
+  addEventListener("toggle", fitTables, true);
 
   // Whether an element must be drawn anew for these values. Drawing would end the reader's selection.
   const drawnWith = new WeakMap();
@@ -92,13 +95,23 @@ const Draw = (() => {
     select.closest("label").hidden = wanted.length < 2;
   }
 
+  // A message of the terminal. Its commands become code, and keep the reader's selection while figures around them change.
+  function write(into, text) {
+    const parts = text.split("`");
+    if (into.children.length !== parts.length) into.replaceChildren(...parts.map((_, i) => element(i % 2 ? "code" : "span")));
+    parts.forEach((part, i) => { if (into.children[i].textContent !== part) into.children[i].textContent = part; });
+  }
+
+  // pairs: of a term and a message or an element.
   function list(into, pairs) {
-    into.replaceChildren(...pairs.map(([term, content]) => {
-      const [pair, value] = [element("div"), element("dd")];
-      value.append(content);
-      pair.append(element("dt", term), value);
-      return pair;
-    }));
+    if (isOutdated(into, pairs.map(([term]) => term))) {
+      into.replaceChildren(...pairs.map(([term]) => {
+        const pair = element("div");
+        pair.append(element("dt", term), element("dd"));
+        return pair;
+      }));
+    }
+    pairs.forEach(([, content], i) => (typeof content === "string" ? write(into.children[i].lastChild, content) : into.children[i].lastChild.replaceChildren(content)));
   }
 
   // Numbers.
@@ -172,7 +185,7 @@ const Draw = (() => {
       else if (account?.stands_out.length) state = "unusual";
       else if (waited || late + absent > cells.length / 2) state = "late";
       return {
-        name, me, state, waited, faults, proven: proven.has(name),
+        name, me, state, faults, proven: proven.has(name),
         onTime: cells.length ? onTime / cells.length : null,
         counted: aggregations ? (status.aggregated[name] ?? 0) / aggregations : null,
         ratio: mean(aggregated.map((one) => one.ratio)),
@@ -188,7 +201,6 @@ const Draw = (() => {
       const name = element("span", byzantine[peer.name] ? `${peer.name} (Byzantine)` : peer.name);
       const state = element("span", `${peer.me ? "●" : STATES[peer.state][0]} ${stateWords(peer)}`, "state", peer.state);
       const remarks = peer.faults.map((row) => `${row.fault} (${row.count})`);
-      if (peer.waited) remarks.push(`late by ${number(peer.waited.seconds - peer.waited.deadline, 2)} s`);
       const onTime = percent(peer.onTime) + (peer.counted === null ? "" : ` (${percent(peer.counted)})`);
       return [name, state, onTime, times(peer.ratio), percent(peer.pull), remarks.join(", ") || "–"];
     });
@@ -206,14 +218,14 @@ const Draw = (() => {
       const part = into.children[i];
       // The figures in a text change all the time, and must not undo the selection of a command below it.
       if (isOutdated(part, [one.proofs, one.remedy])) part.replaceChildren(element("h2"), ...proofsOf(one.proofs), ...remedyOf(one));
-      if (part.firstChild.textContent !== headlineWords(one)) part.firstChild.textContent = headlineWords(one);
+      write(part.firstChild, headlineWords(one));
     });
   }
 
   function remedyOf({ remedy }) {
     if (!remedy) return [];
     const made = element("p");
-    made.append(...`Remedy: ${remedy}`.split("`").map((words, i) => (i % 2 ? element("code", words) : words)));
+    write(made, `Remedy: ${remedy}`);
     return [made];
   }
 
@@ -229,50 +241,6 @@ const Draw = (() => {
     const rest = element("details");
     rest.append(element("summary", counted(others.length, "more proof")), ...others.flatMap(described));
     return [...described(first), rest];
-  }
-
-  // Late peers.
-
-  const seconds = (ms) => Math.max(0, ms / 1000).toFixed(1);
-  const clock = (at) => new Date(at).toLocaleTimeString("en-GB");
-  const slotName = (slot) => `${slot.step}.${slot.exchange}.${slot.sub_round}`;
-  const describe = (message) => (message ? message.what + (message.step === undefined ? "" : ` of slot ${slotName(message)}`) : "none");
-  const unanswered = (node) => node.exit === null && node.status.name !== undefined && node.silent > SILENT_S;
-
-  // One row for each late peer: its first missing slot, the nodes that wait for it, and its last message.
-  function lateness(nodes) {
-    const rows = new Map();
-    for (const node of nodes) {
-      for (const one of node.status.late) {
-        const ago = (seconds) => node.answered - 1000 * seconds;
-        const row = {
-          ...one, key: `${one.peer} ${slotName(one)}`, by: [node.name], answered: node.answered, away: !node.status.connected.includes(one.peer),
-          since: ago(one.seconds - one.deadline), messageAt: one.last_message && ago(one.last_message.seconds),
-        };
-        const known = rows.get(one.peer);
-        if (!known) rows.set(one.peer, row);
-        else rows.set(one.peer, { ...(row.since < known.since ? row : known), by: [...known.by, node.name] });
-      }
-    }
-    return [...rows.values()].sort((one, other) => one.since - other.since);
-  }
-
-  const lateWords = (row) => `${row.peer} is late since ${clock(row.since)}; last message: ${describe(row.last_message)}${row.last_message ? ` at ${clock(row.messageAt)}` : ""}.`;
-
-  function late(into, rows, net, hasProven) {
-    const parts = rows.slice(0, LATE_MAX).map((row) => {
-      const part = element("li");
-      const ago = row.last_message ? `, at ${clock(row.messageAt)}, ${seconds(row.answered - row.messageAt)} s ago` : "";
-      const link = row.away ? ", not connected" : "";
-      const by = net ? ` Reported by ${few(row.by)}.` : "";
-      part.append(
-        element("span", `${STATES.late[0]} ${row.peer}`, "state", "late"),
-        ` is late since ${clock(row.since)}, for ${seconds(row.answered - row.since)} s${link}: slot ${slotName(row)} is missing, expected within ${number(row.deadline, 2)} s. Last message: ${describe(row.last_message)}${ago}.${by}`,
-      );
-      return part;
-    });
-    if (rows.length > LATE_MAX) parts.push(element("li", `Also late: ${few(rows.slice(LATE_MAX).map((row) => row.peer), CROWD)}.`));
-    into.replaceChildren(...(parts.length ? parts : [element("li", `No ${hasProven ? "other " : ""}peer is late.`, "note")]));
   }
 
   // links: pairs of connected peers, other than the observer's own links.
@@ -532,5 +500,5 @@ const Draw = (() => {
     table(into, ["ms", ...steps.map((step) => `step ${step.step}`)], names.map((name) => [name, ...steps.map((step) => number(1000 * (step.seconds[name] ?? 0)))]));
   }
 
-  return { element, table, fitTables, isOutdated, options, list, number, percent, counted, few, headlines, headlineWords, history, merge, stepsOf, peers, peerTable, unanswered, lateness, lateWords, late, graph, legend, evidence, curves, multiples, grid, heatSection, timeSection, evaluations };
+  return { element, table, fitTables, isOutdated, options, list, number, percent, counted, few, headlines, headlineWords, history, merge, stepsOf, peers, peerTable, graph, legend, evidence, curves, multiples, grid, heatSection, timeSection, evaluations };
 })();

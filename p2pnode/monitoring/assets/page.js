@@ -8,11 +8,14 @@
   const REPEAT_MS = 10000; // a peer that is late again sooner is not read out again
   const PACE_STEPS = 30;
   const at = (id) => document.getElementById(id);
+  const SILENT_S = 2; // without an answer
+  const STATES = { "Stopped.": "lost", "Starting.": "asking", "Removed.": "asking" };
 
-  let nodes = []; // name, honest, exit, silent, status, and the time of that answer
+  let nodes = []; // name, honest, is_current, silent, status, and its words in shown
   let headlines = []; // what matters most comes first
+  let state = {};
+  let chosen = null; // the observer that the reader has chosen
   let histories = new Map();
-  let since = new Map(); // late peer and slot → since when; the first estimate stays, so that the clock time is stable
   let readOut = new Map(); // late peer → when it was last late
   let net = false;
   let answeredAt = null;
@@ -30,16 +33,14 @@
     if (!histories.has(name)) histories.set(name, Draw.history());
     const known = histories.get(name);
     const node = net ? `&node=${encodeURIComponent(name)}` : "";
-    Draw.merge(known, await query(`history?since=${known.next}${node}`));
+    Draw.merge(known, await query(`history?table&since=${known.next}${node}`));
   }
 
-  async function updateStatus() {
-    const status = await query("status?headlines");
-    headlines = status.headlines;
+  function take(status) {
+    ({ headlines, state } = status);
     net = Array.isArray(status.nodes);
-    const found = net ? status.nodes : [{ name: status.name, honest: null, exit: null, silent: 0, status, account_table: status.account_table }];
-    nodes = found.map((node) => ({ ...node, answered: Date.now() - 1000 * node.silent }));
-    const seconds = net ? status.seconds : status.seconds ?? 0;
+    nodes = net ? status.nodes : [{ name: status.name, honest: null, is_current: true, status, shown: status.shown }];
+    const seconds = status.seconds ?? 0;
     if (seconds < uptime) histories = new Map(); // it restarted
     uptime = seconds;
     chooseObserver();
@@ -55,9 +56,11 @@
     await Promise.allSettled(started.filter((name) => wanted.has(name)).map(updateHistory));
   }
 
+  // A node that has died or hangs gives way to a living one, unless the reader has chosen it.
   function chooseObserver() {
     const honest = nodes.filter((node) => node.honest !== false);
     Draw.options(at("observer"), honest.map((node) => [node.name, node.name]));
+    if (!observer()?.is_current) at("observer").value = chosen ?? honest.find((node) => node.is_current)?.name ?? at("observer").value;
   }
 
   const observed = () => histories.get(at("observer").value);
@@ -70,46 +73,17 @@
   // The seconds of a stall change all the time, so only a new kind or a new proof is read out.
   function drawHeadlines() {
     Draw.headlines(at("headlines"), headlines);
-    if (Draw.isOutdated(at("news"), headlines.map((one) => [one.kind, one.proofs.length]))) at("news").textContent = headlines.map(Draw.headlineWords).join(" ");
+    if (Draw.isOutdated(at("news"), headlines.map((one) => [one.kind, one.proofs.length]))) at("news").textContent = headlines.map(Draw.headlineWords).join(" ").replaceAll("`", "");
   }
 
-  // Late peers as reported by responsive honest nodes; the status of a stopped node is outdated. A proven member has its headline.
-  function drawLate() {
-    const responsive = nodes.filter((node) => node.honest !== false && node.exit === null && node.status.late && !node.status.last_known && !Draw.unanswered(node));
-    const rows = Draw.lateness(responsive).filter((row) => !proven().has(row.peer)).map((row) => ({ ...row, since: since.get(row.key) ?? row.since }));
-    since = new Map(rows.map((row) => [row.key, row.since]));
-    Draw.late(at("late"), rows, net, proven().size > 0);
-    readOutLate(rows);
-    return rows;
-  }
-
-  function readOutLate(rows) {
+  function readOutLate(rows, words) {
     const now = Date.now();
     const fresh = rows.filter((row) => !readOut.has(row.peer));
     for (const row of rows) readOut.set(row.peer, now);
     const over = [...readOut].filter(([, last]) => now - last > REPEAT_MS);
     for (const [peer] of over) readOut.delete(peer);
-    if (fresh.length) at("late-news").textContent = fresh.map(Draw.lateWords).join(" ");
+    if (fresh.length) at("late-news").textContent = `Late: ${words}`;
     else if (over.length && !readOut.size) at("late-news").textContent = "No peer is late any more.";
-  }
-
-  function drawUnused() {
-    const unused = nodes.filter((node) => node.honest !== false && node.status.used_by_peers?.problem);
-    const lines = [...new Set(unused.map((node) => node.status.used_by_peers.problem))].map((problem) => {
-      const [first, ...others] = unused.filter((node) => node.status.used_by_peers.problem === problem);
-      const likewise = others.length ? ` Likewise ${Draw.few(others.map((node) => node.name))}.` : "";
-      return `${first.name} is ${problem}: ${first.status.used_by_peers.warning}.${likewise}`;
-    });
-    if (at("unused").textContent !== lines.join("")) at("unused").replaceChildren(...lines.map((line) => Draw.element("li", line, "state", "late")));
-  }
-
-  // The phase, and how far a long one has come.
-  function phaseOf(status) {
-    if (status.last_known) return status.run_state;
-    if (!(status.phase_seconds >= 1)) return status.phase;
-    if (status.phase === "training" && status.gradients) return `training, gradient ${status.gradients}`;
-    const [done, whole] = [0, 1].map((i) => (status.links ?? []).reduce((sum, link) => sum + (link.receiving?.[i] ?? 0), 0));
-    return whole ? `${status.phase}, ${Draw.percent(done / whole)} received` : status.phase;
   }
 
   // By the median of the latest steps, so that a restart or one long wait does not count.
@@ -124,44 +98,33 @@
     return `about ${Math.round(seconds / length)} ${unit}`;
   }
 
-  function drawNow(status, late) {
+  function drawNow({ status, shown: { unit, facts, troubles }, is_current: isCurrent }) {
+    const late = status.last_known ? [] : status.late.filter((row) => !proven().has(row.peer));
+    readOutLate(late, troubles.late);
     const news = headlines.map(({ kind }) => (kind === "proven" ? `${Draw.few([...proven()])} proven` : kind));
     if (late.length) news.push(`${Draw.few(late.map((row) => row.peer))} late`);
-    document.title = `${news.map((words) => `${words}. `).join("")}${status.name}: step ${status.step} of ${status.steps}`;
+    document.title = `${news.map((words) => `${words}. `).join("")}${status.name}: ${unit} ${status.step} of ${status.steps}`;
     at("title").textContent = net ? `A testnet of ${Draw.counted(nodes.length, "node")}` : status.name;
     at("setting").textContent = `Recipe ${status.recipe}, network ${status.network_name}, from step ${status.first_step} on`;
     at("progress").max = status.steps;
     at("progress").value = status.step;
-    at("progress").textContent = `step ${status.step} of ${status.steps}`;
-    at("now-heading").textContent = status.last_known ? "Last known state" : "Now";
-    const unit = status.scores ? "round" : "step";
-    const after = (value) => (value === null || (status.evaluated_step ?? null) === null ? "" : ` after ${unit} ${status.evaluated_step}`);
-    Draw.list(at("now"), [
-      ["step", `${status.step} of ${status.steps}`],
-      ["time left", timeLeft(status)],
-      ["phase", phaseOf(status)],
-      ["time spent computing", Draw.percent(status.computing_share)],
-      ["waiting for", Draw.few(status.waiting_for) || "none"],
-      ["connected", Draw.counted(status.connected.length, "peer")],
-      [`accuracy${after(status.accuracy)}`, Draw.percent(status.accuracy, 1)],
-      [`loss${after(status.loss)}`, Draw.number(status.loss)],
-      ["used by peers", Draw.percent(status.used_by_peers?.counted)],
-      ["pull", Draw.percent(accountOf(status.name)?.pull)],
-      ["open changes", status.proposals.map((one) => `${one.proposal.slice(0, 8)} by ${one.approved.join(", ")}`).join("; ") || "none"],
-    ]);
+    at("progress").textContent = `${unit} ${status.step} of ${status.steps}`;
+    at("now-heading").textContent = (status.finished ? "Final state" : status.last_known || !isCurrent ? "Last known state" : "Now") + (net ? ` at ${status.name}` : "");
+    Draw.list(at("now"), Object.entries(facts).toSpliced(1, 0, ["time left", timeLeft(status)]));
+    Draw.list(at("troubles"), Object.entries(troubles));
   }
 
   function drawNodes() {
     at("nodes-section").hidden = !net;
     if (!net) return;
+    const head = ["phase", nodes.find((node) => node.shown)?.shown.unit ?? "step", "accuracy", "loss", "used by peers", "pull", "waiting for"];
     const rows = nodes.map((node) => {
       const name = Draw.element("span", node.honest ? node.name : `${node.name} (Byzantine${proven().has(node.name) ? ", proven" : ""})`, "state", node.honest ? "good" : "byzantine");
-      const silent = Draw.unanswered(node) ? `no answer for ${Math.floor(node.silent)} s` : null;
-      const phase = node.exit !== null ? `ended, exit code ${node.exit}` : silent ?? phaseOf(node.status) ?? "starting";
-      const used = [node.status.used_by_peers?.counted, accountOf(node.name)?.pull].map((share) => Draw.percent(share));
-      return [name, phase, String(node.status.step ?? "–"), Draw.percent(node.status.accuracy, 1), Draw.number(node.status.loss), ...used, Draw.few(node.status.waiting_for ?? []) || "none"];
+      const facts = { phase: "starting", ...node.shown?.facts, pull: Draw.percent(accountOf(node.name)?.pull) };
+      if (node.silent > SILENT_S) facts.phase = `no answer for ${Math.floor(node.silent)} s`;
+      return [name, ...head.map((label) => facts[label] ?? "–")];
     });
-    Draw.table(at("nodes"), ["node", "phase", "step", "accuracy", "loss", "used by peers", "pull", "waiting for"], rows, [1, 7]);
+    Draw.table(at("nodes"), ["node", ...head], rows, [1, 7]);
   }
 
   function drawAccount({ head, rows, legend, notes }) {
@@ -177,23 +140,26 @@
     return Draw.evaluations(honest.map((node) => [node.name, histories.get(node.name)]), what);
   }
 
+  function drawCurves(what, series, more) {
+    const { status, shown } = observer();
+    Draw.curves(at(what), series, what, more, undefined, shown.unit, { kept: status.is_kept ? status.evaluated_step : null });
+  }
+
   function drawLoss(from) {
     const batches = Draw.stepsOf(from, 0).filter((step) => step.loss !== null).map((step) => [step.step + 1, step.loss]);
     const own = { name: `${at("observer").value}, last batch`, faint: true, points: batches };
-    Draw.curves(at("loss"), [...curvesOf("loss"), own], "loss", { rangemode: "tozero" });
+    drawCurves("loss", [...curvesOf("loss"), own], { rangemode: "tozero" });
   }
 
   function drawAccuracy(from) {
     const curves = curvesOf("accuracy");
     at("accuracy").hidden = from.measured.size > 0 && !curves.length; // the task has only a loss
-    if (!at("accuracy").hidden) Draw.curves(at("accuracy"), curves, "accuracy", { range: [0, 1.02] });
-    const last = [...from.measured.values()].pop();
-    at("measured").textContent = last ? `${at("observer").value} after ${Draw.counted(last.step, "step")}: accuracy ${Draw.percent(last.accuracy, 1)}, loss ${Draw.number(last.loss)}.` : "No evaluation yet; the loss is that of the last batches.";
+    if (!at("accuracy").hidden) drawCurves("accuracy", curves, { range: [0, 1.02] });
   }
 
   function drawPeers(status, exchange) {
     const known = Draw.peers(observed(), status, exchange);
-    const links = net ? nodes.filter((node) => node.exit === null).flatMap((node) => (node.status.connected ?? []).filter((name) => name > node.name).map((name) => [node.name, name])) : [];
+    const links = net ? nodes.filter((node) => node.is_current).flatMap((node) => (node.status.connected ?? []).filter((name) => name > node.name).map((name) => [node.name, name])) : [];
     Draw.graph(at("graph"), known, links);
     Draw.peerTable(at("peers"), known, byzantine());
   }
@@ -206,9 +172,8 @@
     const status = observer()?.status;
     if (!status?.name) return;
     at("main").hidden = false;
-    drawNow(status, drawLate());
-    drawUnused();
-    drawAccount(observer().account_table);
+    drawNow(observer());
+    drawAccount(observer().shown.account);
     drawMembers(status);
     Draw.fitTables();
   }
@@ -221,8 +186,14 @@
     Draw.evidence(at("evidence"), from.about.evidence ?? [], status.faults);
   }
 
-  function drawCommonScores(from) {
-    drawScores(at("scores"), from.about.scores, from.about.name, from.about.members, observer().status.missed);
+  function drawCommonScores({ about: { scores, scores_table: shown, name, members } }) {
+    at("scores").hidden = !shown;
+    if (!shown) return;
+    const [opening, table, charts, note] = ["p", "table", ".pair", ".note"].map((selector) => at("scores").querySelector(selector));
+    [opening.textContent, note.textContent] = [shown.opening, shown.note];
+    Draw.table(table, shown.head, shown.rows);
+    table.classList.toggle("summed", shown.is_summed);
+    drawScoreCurves(charts, scores, name, members, { kept: scores.best?.round, missed: observer().status.missed }, String);
   }
 
   // Each plot blocks the page for some 100 ms, so they are drawn one at a time.
@@ -261,19 +232,28 @@
     const source = net ? "the testnet" : nodes.length ? nodes[0].name : "the node";
     if (!paused) {
       try {
-        await updateStatus();
+        take(await query("status?headlines"));
         answeredAt = new Date();
-        const { finished, last_known: last, run_state: state } = nodes[0].status;
-        if (!net && state === "removed") announce("Removed.", "asking");
-        else if (last && !finished) announce(`Stopped. Last known state of ${new Date(1000 * last.at).toLocaleString("en-GB")}.`, "lost");
-        else announce(nodes.every((node) => node.status.finished) ? "Finished." : "Live.");
+        announce(state.text, STATES[state.text]);
         drawState();
       } catch (error) {
         if (!isUnreachable(error)) console.error(error);
-        announce(answeredAt ? `No answer from ${source} since ${answeredAt.toLocaleTimeString("en-GB")}: it ended, or is unreachable. Below is its last status.` : "No answer.", "lost");
+        if (!state.is_over) announce(answeredAt ? `No answer from ${source} since ${answeredAt.toLocaleTimeString("en-GB")}: it ended, or is unreachable. Below is its last status.` : "No answer.", "lost");
       }
     }
     setTimeout(pollStatus, POLL_MS);
+  }
+
+  // The server answers when it stops.
+  async function awaitLast() {
+    const last = await fetch("last", { cache: "no-store" }).then((answer) => answer.json()).catch(() => null);
+    if (last?.status.state.is_over) {
+      take(last.status);
+      for (const history of last.histories) Draw.merge(histories.set(history.name, Draw.history()).get(history.name), history);
+      announce(state.text, STATES[state.text]);
+      if (!paused) draw();
+    }
+    setTimeout(awaitLast, HISTORY_MS);
   }
 
   async function pollHistory() {
@@ -295,12 +275,13 @@
     paused = !paused;
     at("pause").setAttribute("aria-pressed", String(paused));
     at("pause").textContent = paused ? "Resume" : "Pause";
-    if (paused) announce("Paused.", "paused");
+    announce(paused ? "Paused." : state.text ?? "Connecting.", paused ? "paused" : STATES[state.text]);
+    if (!paused) draw();
   });
+  at("observer").addEventListener("change", () => { chosen = at("observer").value; });
   for (const id of ["observer", "exchange", "span"]) at(id).addEventListener("change", draw);
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
-  addEventListener("resize", Draw.fitTables);
-  addEventListener("toggle", Draw.fitTables, true);
   Draw.legend(at("legend"));
   pollStatus().then(pollHistory);
+  awaitLast();
 })();

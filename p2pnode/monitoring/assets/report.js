@@ -28,15 +28,20 @@
     const mib = (bytes) => number(bytes === null ? null : bytes / 2 ** 20, 3);
     // Most runs have too few evaluations for a verdict on Goodhart's law.
     const helps = (node) => ({ healthy: "yes", weak: "less and less", strong: "no, it hurts" })[data.histories[node.name]?.goodhart?.verdict];
+    const [unit, keptBy] = [summary.scores ? "round" : "step", new Map(Object.entries(data.kept))];
+    const after = ({ name }) => (keptBy.has(name) ? ` after ${unit} ${keptBy.get(name)}` : "");
     const judged = summary.honest.some(helps);
     Draw.table(at("rows"), ["node", "accuracy", "loss", "steps", ...judged ? ["does a lower training loss still help?"] : []], summary.honest.map((node) => [
-      named(node.name), percent(node.accuracy, 1), number(node.loss), String(node.steps), ...judged ? [helps(node) ?? "–"] : [],
+      named(node.name), percent(node.accuracy, 1) + after(node), number(node.loss) + after(node), String(node.steps), ...judged ? [helps(node) ?? "–"] : [],
     ]));
     Draw.table(at("processes"), ["node", "MiB out", "MiB in", "MiB peak", "exit code"], summary.honest.map((node) => [
       node.name, mib(node.bytes_sent), mib(node.bytes_received), number(node.peak_rss_mib), String(node.exit ?? "–"),
     ]));
-    Draw.curves(at("loss"), Draw.evaluations([...histories], "loss"), "loss", { rangemode: "tozero" });
-    Draw.curves(at("accuracy"), Draw.evaluations([...histories], "accuracy"), "accuracy", { range: [0, 1.02] });
+    const marks = { kept: new Set(keptBy.values()).size === 1 ? [...keptBy.values()][0] : null };
+    Draw.curves(at("loss"), Draw.evaluations([...histories], "loss"), "loss", { rangemode: "tozero" }, undefined, unit, marks);
+    Draw.curves(at("accuracy"), Draw.evaluations([...histories], "accuracy"), "accuracy", { range: [0, 1.02] }, undefined, unit, marks);
+    const [{ about } = {}] = histories.values();
+    if (at("scores")) drawScoreCurves(at("scores").querySelector(".pair"), about.scores, about.name, about.members, marks, named);
     Draw.evidence(at("evidence"), proofs(), []);
     if (at("observer").options.length === 0) Draw.options(at("observer"), [...histories.keys()].map((name) => [name, name]));
     if (histories.size) observed();
@@ -61,7 +66,7 @@
     at("choices").hidden = false;
     for (const kind of ["distance", "excluded"]) Draw.heatSection(kind, from, exchange, 0);
     Draw.timeSection(from, 0);
-    drawScores(at("scores"), from.about.scores, from.about.name, from.about.members, [], named);
+    Draw.fitTables();
   }
 
   // An experiment.
@@ -94,6 +99,7 @@
     if (data.kind === "testnet") testnet();
     else if (data.kind === "experiment") experiment();
     else drawSite(data.title, data.site, named);
+    Draw.fitTables();
   }
 
   for (const part of document.querySelectorAll("[data-for]")) part.hidden = !part.dataset.for.split(" ").includes(data.kind);

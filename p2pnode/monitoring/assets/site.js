@@ -7,9 +7,7 @@ function drawSite(name, site, named) {
   const marks = { kept: site.round, missed: site.missed };
   if (at("scores")) drawScoreCurves(at("scores").querySelector(".pair"), site.scores, name, site.members.map((member) => member.name), marks, named);
 
-  // The last evaluation is of the exported model, which may be of an earlier round.
-  const onTheWay = (points = []) => points.filter(([step]) => (site.round ?? site.steps) === site.steps || step < site.steps);
-  const [loss, accuracy, batches] = [onTheWay(site.curves?.loss), onTheWay(site.curves?.accuracy), site.curves?.batches ?? []];
+  const { loss = [], accuracy = [], batches = [] } = site.curves ?? {};
   at("own-curves").hidden = at("own-loss").parentElement.hidden = [loss, accuracy, batches].every((points) => points.length < 2);
   at("own-accuracy").hidden = accuracy.length < 2;
   const series = [{ name: "test data", points: loss, marked: true }, { name: "last training batch", points: batches, faint: true }];

@@ -15,10 +15,12 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import DiskError
 from p2pnode.legacy.formats import Format
+from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import RunRecord
 from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.outputs.status import StatusJson, as_status
-from p2pnode.storage.homes.run_files import about
+from p2pnode.storage.homes.run_files import about, genesis_in
+from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.json_text import dump_json
 
@@ -81,6 +83,18 @@ class LastStatus:
     def result(self) -> ResultJson:
         """Returns the keys of a result that are known before the run's end. The two types name them alike."""
         return as_result({**self.status, **self.beyond})
+
+
+def last_known(home: Home) -> tuple[StatusJson, LastStatus] | None:
+    """Returns the last status of the home's present run, marked as such, and its source. It is None without one.
+
+    Raises:
+        ConfigError: if a later release wrote the home's files.
+    """
+    if (genesis := genesis_in(home.genesis)) is None or (run := Runs(home).of(genesis)) is None:
+        return None
+    record, last = read_record(home), LastStatus.load(run.files, genesis)
+    return None if last is None else ({**last.marked(record), "steps": genesis.training.steps}, last)
 
 
 def _checksum(content: Mapping[str, object]) -> str:

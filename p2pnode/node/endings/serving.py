@@ -15,6 +15,7 @@ import uvloop
 from p2pnode.config.identity.keys import PassphrasePrompt
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.legacy.keys import present_history
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.members.words import account_in
 from p2pnode.node.endings.attempt import Attempt
@@ -30,6 +31,7 @@ from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.outputs.history import HistoryJson, as_history
 from p2pnode.outputs.result import as_result
 from p2pnode.outputs.status import StatusJson
+from p2pnode.storage.homes.model_record import ending_of
 from p2pnode.storage.homes.run_files import about, step_of
 
 _LOOK_EVERY_S = 1.0
@@ -54,10 +56,12 @@ class ServingNode(NodeRuntime):
         self._set = None  # The home has taken all runs of its set, and stays in the main one.
         self._record = self._status.record = read_record(self.home, self._genesis)
         self._stored = as_result(about(self.home.result))
-        self._measured = as_history(about(self.home.history)).get("measured")
+        self._ending, history = ending_of(self.home), about(self.home.history)
+        self._measured = as_history(present_history(history)).get("measured") if "steps" in history else None
 
     def status(self) -> StatusJson:
         result, scores = self._stored, self._stored.get("scores")
+        step = self.worker.model_step if self._ending is None else self._ending.round
         return {
             **super().status(),
             "step": self.worker.model_step,
@@ -69,7 +73,9 @@ class ServingNode(NodeRuntime):
             "waiting_for": [],
             "accuracy": result.get("accuracy"),
             "loss": result.get("loss"),
-            "evaluated_step": None,
+            "evaluated_step": step,
+            "is_kept": step < self.worker.model_step,
+            "verdicts": result.get("verdicts", []),
             "scores": None if scores is None else {**scores, "rounds": scores["rounds"][-1:]},
             "privacy": result.get("privacy"),
             "account": account_in(result),

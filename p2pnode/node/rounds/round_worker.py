@@ -416,6 +416,9 @@ class RoundWorker(Worker):
             note = FLATTERING if scores.keeps_best else ROLLED_BACK
             self._log.info("best round kept", round=scores.exported_round, note=note)
             self.work.judge_round(self._steps, updates=1, counted=1)  # a later divergence has not ruined this model
+            last = scores.record.rounds.get(self._steps)
+            if isinstance(self._examiner, TrainerExaminer) and last is not None and last.own is not None:
+                self._history.record_evaluation(self._steps, last.own.loss, last.own.as_evaluation().accuracy)
         if isinstance(self._examiner, TrainerExaminer):
             return self._note_evaluation(self._steps, self._examiner.whole)
         return self._note_evaluation(self._steps, None if scores.exported is None else scores.exported.as_evaluation())

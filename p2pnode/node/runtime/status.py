@@ -353,6 +353,8 @@ class NodeStatus:
             "accuracy": accuracy,
             "loss": loss,
             "evaluated_step": evaluated_step,
+            "is_kept": evaluated_step is not None and evaluated_step == self._worker.earlier_step,
+            "verdicts": [{"kind": one.kind, "text": one.text} for one in self._worker.verdicts],
             "diverged": self._divergence(),
             "scores": None if scores is None else {**scores, "rounds": scores["rounds"][-1:]},
             "privacy": self._worker.privacy,
@@ -385,9 +387,13 @@ class NodeStatus:
         """Returns the accuracy, the loss and their step. Neither a restart nor a change of the network erases them."""
         if (evaluation := self._worker.evaluation) is not None:
             return evaluation.accuracy, evaluation.loss, self._worker.evaluated_step
-        if (earlier := self._earlier) is None:
-            return None, None, None
-        return earlier.status["accuracy"], earlier.status["loss"], earlier.status["evaluated_step"]
+        known: list[tuple[float | None, float | None, int | None]] = [(None, None, None)]
+        if (earlier := self._earlier) is not None:
+            known.append((earlier.status["accuracy"], earlier.status["loss"], earlier.status["evaluated_step"]))
+        if (scores := self.scores()) is not None:  # A node scores for the network even without a curve of its own.
+            owns = ((entry["own"], entry["round"]) for entry in scores["rounds"])
+            known += [(own["metrics"].get("accuracy"), own["loss"], step) for own, step in owns if own]
+        return max(known, key=lambda one: -1 if one[2] is None else one[2])
 
     def as_last(self, status: StatusJson) -> LastStatus:
         """Returns the present status with what a report needs beyond it."""

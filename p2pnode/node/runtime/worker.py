@@ -339,8 +339,15 @@ class Worker(ABC):
             self.verdicts = [verdict.after(first) for verdict in self.verdicts]
 
     @property
+    def earlier_step(self) -> int | None:
+        """The step of the model with which the run ends in place of its last one, once that is chosen. Thread-safe."""
+        if self.scores is not None and self.scores.exported_round < self._steps:
+            return self.scores.exported_round
+        return self.kept_step
+
+    @property
     def _ends_with_last(self) -> bool:
-        return self.kept_step is None and (self.scores is None or self.scores.exported_round == self._steps)
+        return self.earlier_step is None
 
     def _keep_final(self) -> None:
         """Lets the final model compete with the kept ones. After a choice of an earlier one, it is there."""
@@ -445,10 +452,14 @@ class Worker(ABC):
     def _note_evaluation(self, steps: int, seen: Evaluation | None) -> Evaluation | None:
         if self._stopped() and seen is not None and not self.trainer.scripted:
             return seen  # It may cover only a part of the data, and must not replace the last whole score.
+        # A final evaluation is of the model that the run ends with. An earlier model is no new point of the curve.
+        earlier = self.earlier_step if steps == self._steps else None
+        if steps == self._steps:
+            steps = self.model_step if earlier is None else earlier
         self.evaluation, self.evaluated_step = seen and _without_error(seen), steps
         if self.evaluation is None:
             return None
-        if not self._stopped():  # a stopped evaluation covers only part of the data
+        if earlier is None and not self._stopped():  # a stopped evaluation covers only part of the data
             self._history.record_evaluation(steps, self.evaluation.loss, self.evaluation.accuracy)
         if self.evaluation.failure:
             self._log.warning("not measured", step=steps, reason=self.evaluation.failure)

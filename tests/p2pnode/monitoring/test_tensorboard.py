@@ -15,6 +15,7 @@ pytestmark = pytest.mark.long
 
 
 STATUS = {"step": 3, "steps": 300, "accuracy": None, "loss": None, "phases": {"gradient": 0.5, "idle": 300.25}}
+STATUS |= {"evaluated_step": None, "is_kept": False}
 
 
 def series(folder):
@@ -26,17 +27,20 @@ def series(folder):
     return {tag: [(event.step, event.value) for event in events.Scalars(tag)] for tag in events.Tags()["scalars"]}
 
 
-def test_each_new_step_and_each_new_evaluation_is_written_once(tmp_path):
+def test_each_step_is_written_once_and_each_score_at_the_step_of_its_model(tmp_path):
     scalars = Scalars(tmp_path / "board", "node0")
-    evaluated = STATUS | {"accuracy": 0.75, "loss": 1.5}
-    for status in (STATUS, STATUS, evaluated, evaluated | {"step": 300}, STATUS | {"step": 200}):
+    evaluated = STATUS | {"accuracy": 0.75, "loss": 1.5, "evaluated_step": 2}
+    kept = evaluated | {"step": 300, "loss": 0.5, "evaluated_step": 1, "is_kept": True}
+    for status in (STATUS, STATUS, evaluated, evaluated | {"step": 300}, STATUS | {"step": 200}, kept):
         scalars.note(status)
     scalars.close()
     assert series(tmp_path / "board" / "node0") == {
-        "seconds/gradient": [(3, 0.5), (3, 0.5), (300, 0.5)],
-        "seconds/idle": [(3, 300.25), (3, 300.25), (300, 300.25)],
-        "test/accuracy": [(3, 0.75), (300, 0.75)],
-        "test/loss": [(3, 1.5), (300, 1.5)],
+        "seconds/gradient": [(3, 0.5), (300, 0.5)],
+        "seconds/idle": [(3, 300.25), (300, 300.25)],
+        "test/accuracy": [(2, 0.75)],
+        "test/loss": [(2, 1.5)],
+        "kept/accuracy": [(1, 0.75)],
+        "kept/loss": [(1, 0.5)],
     }
 
 
@@ -44,7 +48,7 @@ def test_long_run_gets_a_bounded_number_of_even_points_and_its_last_one(tmp_path
     monkeypatch.setattr("p2pnode.monitoring.tensorboard._POINTS_MAX", 4)
     scalars = Scalars(tmp_path, "node0")
     for step in range(1, 301):
-        scalars.note(STATUS | {"step": step, "loss": 1 / step}, last=step == 300)
+        scalars.note(STATUS | {"step": step, "evaluated_step": step, "loss": 1 / step}, last=step == 300)
     scalars.close()
     assert [step for step, _ in series(tmp_path / "node0")["test/loss"]] == [1, 76, 151, 226, 300]
 

@@ -7,12 +7,12 @@ from itertools import product
 import pytest
 
 from p2pnode.cli.operate.doctor_network import judge
-from p2pnode.cli.rendering.node_status import why_no_links
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.activity import ProgressLog, causes_of_waiting, describe_start_wait
 from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.monitoring.situation.advice import exclusion, why_apart, why_uncounted, why_unlinked
 from p2pnode.monitoring.situation.state import Advice, PeerState, RunState, Situation
+from p2pnode.monitoring.situation.words import why_no_links
 from p2pnode.network.diagnosis.probe import ProbeResult
 from p2pnode.network.diagnosis.survey import Survey
 from p2pnode.network.health.connectivity import Connectivity

@@ -93,6 +93,8 @@ def test_script_of_trimmed_ends_with_its_best_model_in_place_of_a_ruined_one(tmp
     index, result = ModelRecord.load(home), network.result
     assert (result.kept_step, [one.kind for one in result.verdicts]) == (index.best, ["rolled back"])
     assert (bool(result.certified), result.failure) == (False, None)
+    assert json.loads(call("status", home.path, "--json")[1])["evaluated_step"] == index.best
+    assert json.loads(home.history.read_text())["measured"][-1]["loss"] > 2 * result.loss
     losses = [result.loss, loss_of(loop.model), exported_loss(call, home)[0]]
     assert losses == pytest.approx([index.scores[index.best].loss] * 3)
     assert exported_loss(call, home, "--kept", "36")[0] > 2 * result.loss

@@ -60,6 +60,7 @@ class Setting:
         self.worker = worker = SimpleNamespace(
             evaluation=None,
             evaluated_step=None,
+            verdicts=(),
             scores=None,
             privacy=None,
             account={"members": [], "notes": [], "can_spare_one": True},
@@ -206,3 +207,10 @@ def test_running_node_says_if_its_model_is_not_finite(monkeypatch, tmp_path, los
     node.worker.evaluation, node.worker.work.is_ruined = Evaluation(0.5, loss, 1, metric_only=metric_only), is_ruined
     found = headlines([Observation.of(node.status.snapshot())])
     assert [(one["kind"], words in one["text"]) for one in found] == [("diverged", True)] * bool(words)
+
+
+def test_node_without_a_curve_of_its_own_shows_its_latest_score_for_the_network(setting):
+    rounds = [{"round": step, "own": {"loss": 1 / step, "metrics": {"accuracy": 0.5}}} for step in (2, 4)]
+    setting.worker.scores = SimpleNamespace(summary={"rounds": [*rounds, {"round": 6, "own": None}]})
+    setting.worker.earlier_step = None
+    assert [setting.at(100.0)[key] for key in ("accuracy", "loss", "evaluated_step")] == [0.5, 0.25, 4]
