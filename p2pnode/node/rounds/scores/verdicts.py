@@ -329,6 +329,18 @@ def is_much_worse(score: Score, other: Score, initial: Score | None) -> bool:
     return _is_much_higher(score, other.loss) and not small
 
 
+def _has_leapt(score: Score, step: int, losses: Mapping[int, float]) -> bool:
+    """Returns whether the loss has at some time risen faster than overconfidence explains, and has stayed that high."""
+    lasting = score
+    for then in sorted({step, *losses}, reverse=True):
+        if then < step and not lasting.loss <= losses[then]:
+            lasting = replace(score, loss=losses[then])
+        factors = {at: min(math.sqrt(then / at), _OVERCONFIDENCE_MAX) for at in losses if at <= then}
+        if factors and _is_much_higher(lasting, min(losses[at] * factor for at, factor in factors.items())):
+            return True
+    return False
+
+
 def _is_ruined(score: Score, step: int, scores: Mapping[int, Score], best: int) -> bool:
     """Returns whether the model after `step` steps is much worse than the `best` of `scores`, and not just overfitted.
 
@@ -336,8 +348,7 @@ def _is_ruined(score: Score, step: int, scores: Mapping[int, Score], best: int) 
     since the start, most of which came from learning that the outcome is rare. It shows as a leap of a steady loss.
     """
     trained, lowest = {at: one.loss for at, one in scores.items() if at and one.is_valid}, scores[best]
-    explained = (loss * min(math.sqrt(max(step / at, 1)), _OVERCONFIDENCE_MAX) for at, loss in trained.items())
-    leapt = _is_much_higher(score, min(explained, default=math.inf))
+    leapt = _has_leapt(score, step, trained)
     if is_much_worse(score, lowest, scores.get(0)):
         return leapt or accuracy_lost(score, lowest) > _SAME_ACCURACY * _noise(score)
     steady = sum(abs(change(loss, lowest.loss)) <= _MUCH / 2 for loss in trained.values()) >= _STEADY_SCORES

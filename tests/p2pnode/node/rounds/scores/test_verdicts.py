@@ -132,7 +132,7 @@ def test_further_metrics_keep_every_verdict_and_vote_of_the_loss():
 @pytest.mark.parametrize("metrics", [{}, {"accuracy": 0.76}])
 def test_site_votes_against_a_collapse_but_not_against_an_overconfident_model(metrics):
     overfitted = [2.32, 0.80, 1.03, 1.22, 1.36, 1.45, 1.55, 1.61, 1.68, 1.74, 1.80]  # an MLP on 300 images
-    for losses, votes in ((overfitted, False), ([2.32, *[0.8] * 9, 1.8], True)):
+    for losses, votes in ((overfitted, False), ([2.32, *[0.8] * 9, 1.8], True), ([2.32, *[0.8] * 3, *[1.5] * 7], True)):
         assert (
             wants_back({step: Score(loss, 600, metrics if step else {}) for step, loss in enumerate(losses)}, 1)
             is votes
