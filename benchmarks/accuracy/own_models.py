@@ -20,11 +20,12 @@ from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.workloads import SITES, WORKLOADS, Workload
 from p2pnode.cli.options import names, one_of
 from p2pnode.outputs.comparison import ModelKind
+from p2pnode.sitedata.evaluation.baseline import TailMean
 from p2pnode.sitedata.evaluation.choice import Candidate, choose, steps_at_home
 from p2pnode.sitedata.evaluation.preference import Tested
 
 SEEDS = 24, 25, 26
-"""The length of the short training was chosen on the seeds 1 and 2."""
+"""The short training was chosen on the seeds 1 to 3."""
 
 ATTACKS = (
     "aimed=last=0.56+earlier=-0.76+site=-0.59+trained=1+goal=negate+optimizer=adam+rows=all+reach=100+grow=-0.16"
@@ -91,23 +92,35 @@ def outcomes(whole: Workload, seed: int) -> Iterator[tuple[str, float, float, Mo
     def network(*attacks: str) -> nn.Module:
         return attacked_model(work, seed, 1, attacks, weighs=True, own={}, recipe="consensus", local_steps=LOCAL_STEPS)
 
-    def trained(model: nn.Module, site: int, steps: int) -> nn.Module:
-        (at_home := training.Site(work, model, [site], seed)).train(steps)
-        return at_home.model
-
     def score(model: nn.Module, rows: Tensor) -> float:
         return replace(work, test=(work.train[0][rows], work.train[1][rows])).score(model)
 
     worst = (max if work.loss else min)(map(network, ATTACKS), key=work.score)
-    alone = [trained(training.initial_model(work, seed), site, work.steps) for site in range(SITES - 1)]
+    alone = [_alone(work, site, seed) for site in range(SITES - 1)]
     for (name, joint), site in product((("calm", network()), ("attacked", worst)), range(SITES - 1)):
-        tuned = trained(joint, site, steps_at_home(work.steps, compares=True))
+        tuned = _tuned(work, joint, site, seed)
         models: dict[ModelKind, nn.Module] = {"joint": joint, "tuned": tuned, "alone": alone[site]}
         measure, rows = "loss" if work.loss else "accuracy", held_out[site]
         take = choose({kind: Candidate(Tested(measure, score(one, rows), len(rows))) for kind, one in models.items()})
         base, *scores = (score(models[kind], fresh[site]) for kind in ("alone", "joint", take["take"]))
         of_joint, of_advised = (100 * (1 - one / base if work.loss else one - base) for one in scores)
         yield name, of_joint, of_advised, take["take"]
+
+
+def _alone(work: Workload, site: int, seed: int) -> nn.Module:
+    (script := training.Site(work, training.initial_model(work, seed), [site], seed)).train(work.steps)
+    return script.model
+
+
+def _tuned(work: Workload, joint: nn.Module, site: int, seed: int) -> nn.Module:
+    script, steps = training.Site(work, joint, [site], seed), steps_at_home(work.steps, compares=True)
+    tail = TailMean(steps)
+    while script.done < steps:
+        script.train(min(LOCAL_STEPS, steps - script.done))
+        tail.add(script.done, script.vector)
+    assert tail.mean is not None
+    script.vector.copy_(tail.mean)
+    return script.model
 
 
 def _divided(rows: Tensor, seed: int) -> tuple[Tensor, Tensor, Tensor]:

@@ -18,6 +18,7 @@ from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.task_setup import load_start
 from p2pnode.outputs.comparison import ModelKind
+from p2pnode.sitedata.evaluation.baseline import TailMean
 from p2pnode.sitedata.evaluation.choice import Candidate, steps_at_home
 from p2pnode.sitedata.loop_data import LoopData
 from p2pnode.sitedata.site import scaler_of
@@ -109,6 +110,7 @@ class OwnRun(Alone):
         local_steps = config.local_steps or self._genesis.resolved_recipe.local_steps
         super().__init__(steps or self._genesis.training.steps * local_steps, None, local_steps)
         self._end = self._steps if kind == "alone" else steps_at_home(self._steps, compares=True)
+        self._tail = TailMean(self._end)
         if restored_steps:
             raise _resumes()
 
@@ -127,10 +129,14 @@ class OwnRun(Alone):
         return super().count_step() or self._taken == self._end
 
     def exchange(self, *, trains: bool) -> Position:
+        if trains and self._kind == "tuned":
+            self._tail.add(self._taken, self._model.read())
         if trains and self._taken < self._end:
             return self._position(State.TRAINS)
         if not self._taken:
             raise _resumes()
+        if self._tail.mean is not None:
+            self._model.write(self._tail.mean)
         with self._home.lock():
             own = self._score()
             digest = save_own(self._home, self._genesis, self._kind, self._model.module, self.scaler())

@@ -69,7 +69,7 @@ class SiteTask(Task):
         """Returns a copy of the joint model after a short training on the site's rows, and that training's steps."""
         genesis = shortened(self._genesis_at_home, compares=self.untrained is not None)
         task = replace(self, factory=lambda: copied(joined), persons=None)
-        return train_alone(task, self.rows, genesis, config, stopped), optimizer_steps(genesis)
+        return train_alone(task, self.rows, genesis, config, stopped, averages=True), optimizer_steps(genesis)
 
     @property
     def _genesis_at_home(self) -> Genesis:

@@ -29,8 +29,32 @@ call of the model.
 """
 
 
+class TailMean:
+    """Averages the weights in the second half of a training of so many steps.
+
+    A short training ends while its learning rate is still high, and the mean removes the noise that this leaves.
+    """
+
+    def __init__(self, steps: int) -> None:
+        self._steps, self._count = steps, 0
+        self.mean: Tensor | None = None
+
+    def add(self, step: int, vector: Tensor) -> None:
+        """Takes the weights after so many steps."""
+        if 2 * step > self._steps:
+            self._count += 1
+            self.mean = vector.clone() if self.mean is None else self.mean.lerp_(vector, 1 / self._count)
+
+
 def train_alone(
-    task: Task, rows: Tensor, genesis: Genesis, config: NodeConfig, stopped: Callable[[], bool], sites: int = 1
+    task: Task,
+    rows: Tensor,
+    genesis: Genesis,
+    config: NodeConfig,
+    stopped: Callable[[], bool],
+    sites: int = 1,
+    *,
+    averages: bool = False,
 ) -> nn.Module:
     """Trains a baseline model on the given rows without any peer, and returns it for comparison with the network's
     model.
@@ -43,6 +67,7 @@ def train_alone(
         rows: the indices of the task's training samples to train on.
         stopped: a function that is called before each step, and ends the training early by returning True.
         sites: the number of sites whose data the rows pool. The batch is this many times as large as a member's.
+        averages: whether the model ends as the `TailMean` of its training.
     """
     training, recipe = genesis.training, genesis.resolved_recipe
     batch = min(len(rows), sites * (config.local_batch or training.local_batch))
@@ -61,10 +86,14 @@ def train_alone(
     )
     with closing(trainer := tried_out(config.device, build, trains=True)):
         trainer.start_workers()
-        for step in range(recipe.gradient_steps(training.steps)):
+        tail = TailMean(steps := recipe.gradient_steps(training.steps))
+        for step in range(steps):
             if stopped():
                 break
-            trainer.adopt(trainer.step(step))
+            vector = trainer.step(step)
+            if averages:
+                tail.add(step + 1, vector)
+            trainer.adopt(tail.mean if step + 1 == steps and tail.mean is not None else vector)
         trainer.calibrate()
     return trainer.module
 
@@ -76,10 +105,10 @@ def optimizer_steps(genesis: Genesis) -> int:
 
 
 def shortened(genesis: Genesis, *, compares: bool) -> Genesis:
-    """Returns the genesis for the short training of the joint model at home, in which the rate falls to zero."""
+    """Returns the genesis for the short training of the joint model at home."""
     steps = genesis.training.steps
     with_gradients = genesis.resolved_recipe.gradient_steps(steps)
-    settings = {"steps": steps - with_gradients + steps_at_home(with_gradients, compares=compares), "lr_cooldown": 1.0}
+    settings = {"steps": steps - with_gradients + steps_at_home(with_gradients, compares=compares)}
     return genesis.model_copy(update={"training": genesis.training.model_copy(update=settings)})
 
 

@@ -2,8 +2,10 @@ import math
 
 import numpy as np
 import pytest
+import torch
 
 from p2pnode.sitedata.evaluation import preference
+from p2pnode.sitedata.evaluation.baseline import TailMean
 from p2pnode.sitedata.evaluation.choice import Candidate, candidates_of, choose, lag
 
 
@@ -50,3 +52,10 @@ def test_advised_model_is_rarely_a_point_below_training_alone():
             given[kind] = Candidate(preference.Tested.of_samples("accuracy", is_right.astype(float)))
         misses += true[choose(given)["take"]] < true["alone"] - 0.01
     assert misses <= 0.05 * 400
+
+
+def test_short_training_ends_with_the_mean_of_its_second_half():
+    tail = TailMean(6)
+    for step in range(1, 7):
+        tail.add(step, torch.tensor([float(step)]))
+    assert tail.mean.item() == 5
