@@ -27,8 +27,12 @@ def scaled(factor, members=-1, since=0, until=10**9):
     return change
 
 
-def account(book, lowered=(), **terms):
-    return account_of(book.state(), lowered, AccountTerms(**terms))
+def harm(level="lasting", best_step=10):
+    return {"level": level, "figures": None, "best_step": best_step}
+
+
+def account(book, lowered=(), harm=None, **terms):
+    return account_of(book.state(), lowered, AccountTerms(**terms), harm)
 
 
 def named(found):

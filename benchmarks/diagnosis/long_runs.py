@@ -21,6 +21,7 @@ from p2pnode.monitoring.members.figures import Figures
 from p2pnode.monitoring.run_warnings import warnings_of
 from p2pnode.node.rounds.scores.best import BestRound
 from p2pnode.node.rounds.scores.claims import Score, change, is_ruined
+from p2pnode.node.rounds.scores.harm import harm_of
 from p2pnode.node.rounds.scores.record import Entry, Record
 from p2pnode.node.rounds.scores.verdicts import of_own_scores, wants_back
 from p2pnode.outputs.account import AccountJson
@@ -103,7 +104,9 @@ class _Node:
         return [*self.record.rounds[step].sites.values()]
 
     def account(self) -> AccountJson:
-        return account_of(self.book.state(), (), self._terms)
+        scores = {step: one.own for step, one in self.record.rounds.items() if one.own}
+        harm = harm_of(self.names[0], scores, is_final=self._steps in scores)
+        return account_of(self.book.state(), (), self._terms, harm)
 
 
 def simulate(plan: QuadraticPlan, begins: int | None, log: Path) -> LongOutcome:

@@ -11,7 +11,7 @@ from typing import Literal, NotRequired, Self, TypedDict
 
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.activity import describe_start_wait, describe_work
-from p2pnode.monitoring.members.words import NO_PROOF, describe_removal, remedy_for, standing_out, usual_account
+from p2pnode.monitoring.members.words import describe_removal, findings_of, usual_account
 from p2pnode.monitoring.situation.advice import exclusion
 from p2pnode.monitoring.situation.state import Situation
 from p2pnode.monitoring.situation.words import ROLLED_BACK, unit_of
@@ -242,19 +242,16 @@ def _accusation(proofs: Sequence[ProofJson]) -> str:
 def _standing_out(nodes: Sequence[Observation], proven: Collection[str]) -> list[HeadlineJson]:
     """Describes the first member that stands out at most nodes. A proven one has its own headline."""
     account = usual_account(node.account for node in nodes if node.account)
-    if not (members := [one for one in standing_out(account) if one["name"] not in proven]):
-        return []
-    first, *others = members
-    text = f"{first['name']}: {first['observation']}."
-    text += f" See also {_listed([one['name'] for one in others])}." if others else ""
     me = nodes[0].name if len(nodes) == 1 else None
     # An account without a status is that of a stored result.
     members_left = (node for node in nodes if node.account and not node.removed)
     has_ended = any(node.finished or node.is_stopped or node.status is None for node in members_left)
-    remedy = remedy_for(account, first["name"], me, finished=has_ended)
-    if not has_ended and any(node.status and node.status.get("proposals") for node in nodes):
-        remedy += ". A change of the network is open already; `p2pnode members show HOME` shows it"
-    return [{"kind": "stands out", "text": f"{text} {NO_PROOF}.", "proofs": [], "remedy": remedy}]
+    found = {name: one for name, one in findings_of(account, me, finished=has_ended).items() if name not in proven}
+    if not found:
+        return []
+    first, *others = found
+    text = f"{found[first].text}." + (f" See also {_listed(others)}." if others else "")
+    return [{"kind": "stands out", "text": text, "proofs": [], "remedy": found[first].remedy}]
 
 
 def _end(nodes: Sequence[Observation], called: str) -> str:

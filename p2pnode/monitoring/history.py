@@ -173,7 +173,7 @@ class History:
         self._exchanging = recipe.exchanging(Committee(len(names), f))
         self.usage = UsageBook(me, len(names), f)
         self.members = MemberBook(self._names, length, seed, steps)
-        self.usage.is_mostly_empty = self.members.is_mostly_empty
+        self.usage.is_mostly_empty, self.usage.abstains = self.members.is_mostly_empty, self.members.abstains
         self._training = {PeerId(member) for member in range(len(names))} - {left_out}
         self.learning = next((i for i, one in enumerate(recipe.exchanges) if one.what != "parameters"), 0)
         """The exchange that carries what the members learned from their data."""

@@ -57,6 +57,8 @@ class UsageBook:
         """Returns the advice for this site if its peers have refused it, which explains why it has not counted."""
         self.is_mostly_empty: Callable[[PeerId], bool] = lambda _member: False
         """Whether a member's updates came in time, but most were empty. A round does not count such an update."""
+        self.abstains: Callable[[PeerId], bool] = lambda _member: False
+        """Whether all of them were without a local step, as those of a site that only tests."""
         self.smaller_batches = SMALLER_BATCHES
         """How this site's owner makes its steps faster."""
         self.has_rounds = False
@@ -134,6 +136,11 @@ class UsageBook:
         """Cause and remedy. A peer reports when the link comes up, so its first report has the steps without a link."""
         if (excluded := self.exclusion()) is not None:
             return str(excluded)
+        if self.abstains(self._me):
+            return (
+                "it has sent no update. Remedy: unless it only tests, see whether another warning says that its "
+                "updates were discarded. If none does, it is too slow, so let the network wait with --patience"
+            )
         if self.is_mostly_empty(self._me):
             return (
                 "most of its updates were empty. Remedy: see whether another warning says that they were discarded, or "

@@ -75,6 +75,8 @@ class UsageReporter:
 
     def _why_rare(self, peer: PeerId, report: Usage, *, final: bool) -> str:
         rare = f"only {report.counted} of the {report.steps} steps before this warning"
+        if self._book.abstains(peer):
+            return "it has sent no update. Remedy: unless that site only tests, ask it for its warnings"
         if self._book.is_mostly_empty(peer):
             return f"most of its updates were empty, and it counted in {rare}. Remedy: ask that site for its warnings"
         state, run = self._knowledge(peer)

@@ -40,14 +40,27 @@ class RemovalJson(TypedDict):
     """How it stood out at that time; null if it did not."""
 
 
+class HarmJson(TypedDict):
+    """Whether the model has suffered, by this site's own scores."""
+
+    level: Literal["none", "new", "lasting"]
+    """It is `new` if only the latest score is much worse than the best one, and the run goes on."""
+    figures: str | None
+    """The scores that show it, in words; null if the run has diverged or rolled back without them."""
+    best_step: int | None
+    """The step of the best score."""
+
+
 class AccountJson(TypedDict):
     """[What a node has seen of each member](results.md#which-member-stands-out)."""
 
     members: list[MemberAccountJson]
     """The present members, including this node."""
+    harm: HarmJson | None
+    """It is null if the node has fewer than two scores."""
     removed: list[RemovalJson]
     """The former members, the earliest first."""
     notes: list[str]
-    """Sentences on what the node cannot compare, and on weights that the rule's memory has lowered."""
+    """Sentences on what the node cannot compare."""
     can_spare_one: bool
     """Whether the network would still tolerate its f without one member."""

@@ -25,7 +25,7 @@ from p2pnode.testbed.testnet.testnet import NodeView
 from tests.browser import CUT_OFF, PATIENT, chromium, tab
 from tests.loopback import PATIENCE_S, until
 from tests.made_up import proof
-from tests.member_updates import account, book_of, scaled
+from tests.member_updates import account, book_of, harm, scaled
 
 pytestmark = pytest.mark.long
 
@@ -195,12 +195,12 @@ def test_page_shows_the_status_and_follows_it(browser):
 
 
 def test_member_that_stands_out_has_a_headline_with_its_removal_and_a_row(browser, without_plots):
-    node, seen = Node(), account(book_of(scaled(30, members=2), n=7))
+    node, seen = Node(), account(book_of(scaled(30, members=2), n=7), harm=harm())
     node.status = lambda: Node.status(node) | {"account": seen}
 
     async def work(page, server, node):
-        assert (await page.text("#headlines .stands h2")).startswith("Stands out: node2: its updates are")
-        assert await page.text("#headlines .stands code") == "p2pnode members propose HOME --remove node2"
+        assert (await page.text("#headlines .stands h2")).startswith("Stands out: The model has suffered. node2 stands")
+        assert await page.text("#headlines .stands code") == "p2pnode next propose HOME --kept best --remove node2"
         assert (await table(page, "#account-table"))[1:] == table_of(seen)["rows"]
 
     looking(browser, work, node)

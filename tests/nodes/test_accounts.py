@@ -3,7 +3,6 @@
 import pytest
 import uvloop
 
-from p2pnode.cli.inspect import report
 from p2pnode.defence.stages import accounts
 from p2pnode.monitoring.members.words import standing_out
 from p2pnode.node.runtime.startup.judge_secret import SEEDED_NETWORK
@@ -17,7 +16,7 @@ from tests.running_nodes import make
 pytestmark = pytest.mark.long
 
 
-def test_attackers_weight_stays_lowered_after_a_change_and_the_report_says_why(tmp_path, monkeypatch):
+def test_attackers_weight_stays_lowered_after_a_change(tmp_path, monkeypatch):
     monkeypatch.setattr(accounts, "_REPORTED_BELOW", 0.7)  # This attacker keeps about half of its weight.
     recipe = {"name": "consensus", "local_steps": 2, "outer_momentum": 0.9, "patience": 30.0}
     genesis, (*homes, attackers) = found_network(tmp_path, 5, 1, steps=10, recipe=recipe, training={"momentum": 0.0})
@@ -37,9 +36,6 @@ def test_attackers_weight_stays_lowered_after_a_change_and_the_report_says_why(t
     apply(genesis, [*homes, attackers], 8, steps=9)
     after = uvloop.run(work())
     assert (after["member"], after["cause"], after["rounds"]) == ("node4", "length", before["rounds"] + 1)
-    page = report.write(homes[0].path).read_text()
-    assert f"node4 had a lowered weight in {after['rounds']} rounds" in page
-    assert "This proves no attack" in page
 
 
 def test_calm_run_of_unlike_sites_names_nobody_although_the_judges_lower_some_a_little(tmp_path, monkeypatch):

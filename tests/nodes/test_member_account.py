@@ -51,9 +51,10 @@ def test_result_status_and_report_show_one_account_which_outlasts_a_restart(tmp_
     assert "short" in seen["stands_out"]
     (finding,) = (one for one in ends[0]["findings"] if one["code"] == "account.stands-out")
     status = CliRunner().invoke(app, ["status", str(homes[0].path)]).stdout
-    assert status.startswith(f"stands out    node2: {seen['observation']}")
+    assert status.startswith("stands out    The model's scores have not fallen: at node0, it had loss")
+    assert f"node2 stands out: {seen['observation']}" in status
     assert finding["remedy"] in status
-    assert finding["remedy"].endswith("`p2pnode next propose HOME --remove node2`")
+    assert "--remove" not in status
     page = report.write(homes[0].path).read_text()
     assert "node2 stands out: its updates" in page.partition("</header>")[0]
     assert all(f"{seen['agreement']:+.2f}" in view for view in (status, page))
@@ -65,13 +66,16 @@ def test_ruined_model_points_to_the_member_before_any_setting(tmp_path, model, r
     end, *_ = train(homes_for(model, tmp_path, 3, rounds=10, name=recipe), model, lr=0.2, maximize=True)
     remedies = [one["remedy"] for one in end["findings"] if one["code"].startswith(("verdict.", "run.failed"))]
     assert remedies
+    (finding,) = (one for one in end["findings"] if one["code"] == "account.stands-out")
+    assert finding["text"].startswith("The model has suffered")
+    assert "--remove node2" in finding["remedy"]
     assert all(one.startswith("first find out why the updates of node2 stand out") for one in remedies), remedies
 
 
 def test_site_whose_updates_are_not_finite_is_not_called_late(tmp_path, model):
     peer, _, faulty = train(homes_for(model, tmp_path, 3, rounds=10), model, lr=1e30)
-    assert named(peer["account"]) == {"node2": ["idle"]}
-    assert "most of its updates were empty" in faulty["used_by_peers"]["warning"]
+    assert "it has sent no update" in str(peer["findings"])
+    assert "updates were discarded" in faulty["used_by_peers"]["warning"]
     assert "came in time" not in str(peer["findings"])
 
 

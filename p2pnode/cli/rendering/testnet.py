@@ -12,7 +12,7 @@ from p2pnode.cli.console import fits
 from p2pnode.cli.rendering.cells import backdoor_success, exit_code, few, mib, privacy_spent, used_by_peers
 from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.monitoring.headlines import Observation, headlines
-from p2pnode.monitoring.members.words import account_in
+from p2pnode.monitoring.members.words import account_in, describe_effect
 from p2pnode.outputs.summary import (
     AlarmsJson,
     AttackerJson,
@@ -228,5 +228,5 @@ def _attacker(row: AttackerJson, result: SummaryJson) -> str:
     rule = "bounded sum" if result.get("collusion") else result["exchanges"][0]["rule"]
     unit = "step" if row["exchanges"] == result["steps"] else "exchange"
     text = f"its false vectors reached the {rule} in {row['aggregated']} of {counted(row['exchanges'], unit)}"
-    pull = next((one["pull"] for one in account_in(result)["members"] if one["name"] == row["name"]), None)
-    return text if pull is None else f"{text}; its pull is {pull:.0%} of an equal one"
+    seen = (one for one in account_in(result)["members"] if one["name"] == row["name"])
+    return "; ".join([text, *(clause for one in seen for clause in describe_effect(one["weight"], one["pull"]))])

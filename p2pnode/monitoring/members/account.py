@@ -11,16 +11,16 @@ from p2pnode.errors import ConfigError
 from p2pnode.monitoring.members.figures import Figures, Mean
 from p2pnode.monitoring.members.measures import MEMBERS_MIN, SIGNS_MIN
 from p2pnode.monitoring.members.outliers import Outlier, clearest_minority, outliers
-from p2pnode.monitoring.members.words import describe_lowered
-from p2pnode.outputs.account import AccountJson, MemberAccountJson, RemovalJson, Trait
+from p2pnode.monitoring.members.words import describe_effect, describe_length
+from p2pnode.outputs.account import AccountJson, HarmJson, MemberAccountJson, RemovalJson, Trait
 from p2pnode.outputs.result import LoweredJson
 from p2pnode.protocols.committee import Committee
 
 _LOWERED_MAX = 0.3
-"""A member stands out if the rule's memory now leaves it at most this share of its weight."""
+"""The words on a member that stands out add that the judges leave it at most this share of its weight.
 
-_LOST_SHARE_MAX, _LOST_STEPS_MAX = 0.25, 8
-"""It also does if that memory has taken more than this share of its weight in the run, and that of so many steps."""
+That alone names nobody: the judges also lower a sound site that leads the others, as with a better optimizer.
+"""
 
 _SIZES_APART_MAX = 100
 """Where sites scale their updates by their sizes, only a larger factor makes a length stand out."""
@@ -37,7 +37,6 @@ class AccountTerms:
     Args:
         not_compared: A sentence that says why the node compares no updates, or None if it does.
         weighs_by_length: Whether each site scales its update by its number of samples.
-        measured_from: The member from whose own model the updates are measured, if there is no common one.
         is_private: Whether the updates have the noise of differential privacy.
         is_defended: Whether f is above 0.
         can_spare_one: Whether the network would still tolerate its f without one member.
@@ -45,7 +44,6 @@ class AccountTerms:
 
     not_compared: str | None = None
     weighs_by_length: bool = False
-    measured_from: str | None = None
     is_private: bool = False
     is_defended: bool = True
     can_spare_one: bool = True
@@ -56,20 +54,13 @@ class AccountTerms:
         return cls(
             _why_not_compared(genesis, config.monitoring_time_share),
             weighs_by_length=is_asynchronous and genesis.training.average_samples is not None,
-            measured_from=config.name if is_asynchronous else None,
             is_private=genesis.training.privacy is not None,
             is_defended=genesis.f > 0,
             can_spare_one=_can_spare_one(genesis),
         )
 
     def counts(self, one: Outlier) -> bool:
-        """Returns False if the network's recipe explains this figure.
-
-        If a node's model differs from its peers', that difference seems to be part of all their updates. They then
-        seem to respond more alike than they do, so the node's own response counts only if it is negative.
-        """
-        if one.trait == "responds differently" and one.member == self.measured_from:
-            return one.value < 0
+        """Returns False if the network's recipe explains this figure."""
         if self.weighs_by_length and one.trait in ("long", "short"):
             return abs(one.value) > math.log(_SIZES_APART_MAX)
         return True
@@ -98,21 +89,25 @@ def _can_spare_one(genesis: Genesis) -> bool:
     return True
 
 
-def account_of(figures: Mapping[str, Figures], lowered: Sequence[LoweredJson], terms: AccountTerms) -> AccountJson:
+def account_of(
+    figures: Mapping[str, Figures], lowered: Sequence[LoweredJson], terms: AccountTerms, harm: HarmJson | None = None
+) -> AccountJson:
     """Returns the account of the members with these figures, some of whose weights the rule's memory has `lowered`."""
     seen: dict[str, dict[Trait, str]] = {name: {} for name in figures}
     if terms.not_compared is None:
-        found = [one for one in outliers(figures) if terms.counts(one)]
+        harmed = harm is not None and harm["level"] != "none"
+        best_step = None if harm is None else harm["best_step"] or 0
+        found = [one for one in outliers(figures, best_step, harmed=harmed) if terms.counts(one)]
         for one in found if terms.is_defended else clearest_minority(found, len(figures)):
             seen[one.member][one.trait] = "lately " * one.is_recent + _describe(one) + one.when
     for entry in lowered:
-        if _has_low_standing(entry, figures[entry["member"]].trained.covered):
-            words = "the rule has lowered its weight" if entry["mean"] else "the rule has left it out"
-            seen[entry["member"]]["lowered"] = words
+        if seen[entry["member"]] and entry["factor"] <= _LOWERED_MAX:
+            seen[entry["member"]]["lowered"] = "the judges have lowered its weight"
     return {
         "members": [_member(name, one, seen[name]) for name, one in figures.items()],
+        "harm": harm,
         "removed": [],
-        "notes": [*_blind_spots(figures, terms), *describe_lowered(lowered)],
+        "notes": [*_blind_spots(figures, terms)],
         "can_spare_one": terms.can_spare_one,
     }
 
@@ -126,12 +121,6 @@ def completed(account: AccountJson, proven: Collection[str], removed: Sequence[R
 
     members = [accused(one) if one["name"] in proven else one for one in account["members"]]
     return {**account, "members": members, "removed": [*removed]}
-
-
-def _has_low_standing(entry: LoweredJson, steps: int) -> bool:
-    """The last step alone does not suffice: a standing recovers by turns, and a step may need every member."""
-    lost = entry["rounds"] * (1 - entry["mean"])
-    return entry["factor"] <= _LOWERED_MAX or (steps > 0 and lost > max(_LOST_STEPS_MAX, _LOST_SHARE_MAX * steps))
 
 
 def _blind_spots(figures: Mapping[str, Figures], terms: AccountTerms) -> Iterator[str]:
@@ -151,12 +140,12 @@ def _member(name: str, figures: Figures, seen: Mapping[Trait, str]) -> MemberAcc
     def shown(mean: Mean, signs_min: int = 0) -> float | None:
         return round(mean.whole, _DECIMALS) if mean.steps and mean.signs >= signs_min else None
 
-    pull = shown(figures.pull)
-    effect = [f"its pull is {pull:.0%} of an equal one"] if seen and pull is not None else []
+    pull, weight = shown(figures.pull), shown(figures.weight)
+    effect = describe_effect(weight, pull) if seen else []
     return {
         "name": name,
         "pull": pull,
-        "weight": None if (weight := shown(figures.weight)) is None else min(weight, 1.0),
+        "weight": None if weight is None else min(weight, 1.0),
         "trained": shown(figures.trained),
         "length": _ratio(figures.length.whole) if figures.length.steps else None,
         "agreement": shown(figures.agreement, SIGNS_MIN),
@@ -172,12 +161,12 @@ def _describe(one: Outlier) -> str:
         case "idle":
             return f"it sent an empty update in about {1 - one.value:.0%} of the steps"
         case "long" | "short":
-            return f"its updates are {_ratio(one.value):g} times as long as the median one"
+            return f"its updates are {describe_length(_ratio(one.value))} times as long as the median one"
         case "disagrees":
-            return f"it {'opposes' if one.value < 0 else 'hardly agrees with'} the others (agreement {figures})"
+            return f"it opposes the others (agreement {figures})"
         case "responds differently":
             return f"it does not respond to the model's moves as the others do (response {figures})"
-    return "the rule cuts most of each of its updates"
+    return "it has far less weight than the others"
 
 
 def _ratio(logarithm: float) -> float:

@@ -59,6 +59,7 @@ class MemberBook:
         self._figures = [Figures() for _ in names]
         self._earlier: dict[PeerId, Numbers] = {}
         self._trends = Trends(len(names), len(self.coordinates))
+        self._abstaining: set[PeerId] = set()
         self._looks = count(1)
         self._step: int | None = None
         """The last step that was due in this process."""
@@ -110,8 +111,12 @@ class MemberBook:
         if self._is_regular:
             earlier, self._earlier = self._earlier, rows
         with self._lock:
-            for member in members:
-                self._figures[member].trained.add(float(member in rows), steps=self._stride)
+            for member, taken in zip(members, steps, strict=True):
+                if taken or self._figures[member].trained.steps:
+                    self._abstaining.discard(member)
+                    self._figures[member].trained.add(float(member in rows), steps=self._stride)
+                else:
+                    self._abstaining.add(member)
             if len(rows) >= MEMBERS_MIN:
                 lengths = measures.log_lengths(updates[trained], steps[trained])
                 self._add("length", [*rows], lengths, np.full(len(rows), usually_changed))
@@ -136,6 +141,10 @@ class MemberBook:
         for member, *values in zip(members, *(column.tolist() for column in columns), strict=True):
             getattr(self._figures[member], measure).add(*values)
 
+    def abstains(self, member: PeerId) -> bool:
+        """Returns whether none of its updates has had a local step. Such a member has no figures, and is no suspect."""
+        return member in self._abstaining
+
     def is_mostly_empty(self, member: PeerId) -> bool:
         """Returns whether most of the updates that have arrived from this member were empty."""
         trained = self._figures[member].trained
@@ -147,7 +156,12 @@ class MemberBook:
             return dict(zip(self._names, deepcopy(self._figures), strict=True))
 
     def restore(self, state: Mapping[str, Figures]) -> None:
-        """Continues from the `state` of an earlier process, or of the network before a change of the members."""
+        """Continues from the `state` of an earlier process, or of the network before a change of the members.
+
+        Each figure compares a member with the others. Among other members it is no evidence, so only the pulls stay.
+        """
+        if state.keys() != set(self._names):
+            state = {name: Figures(pull=one.pull) for name, one in state.items()}
         self._figures = [state.get(name) or Figures() for name in self._names]
 
 

@@ -67,7 +67,7 @@ class Period:
 
     @property
     def gravity(self) -> float:
-        """It grows with the period's length. From 1 on, the member is still named when the period has ended."""
+        """It grows with the period's length. A sudden change counts as a long period."""
         return self.is_sudden + (self.last_look - self.first_look) / _LASTING_LOOKS
 
 

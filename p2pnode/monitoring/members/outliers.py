@@ -1,8 +1,9 @@
 """Decides which members stand out, from their figures alone.
 
 A member is compared with the most extreme one that remains when just under a third of the members are set aside. So
-the limits widen where sites differ much, and at most that third stands out in one way. The limits were chosen on the
-seeds below 30,000 of `scripts/bench diagnosis`.
+the limits widen where sites differ much, and at most that third stands out in one way. A direction counts only if it
+opposes the others': a sound site with another optimizer or a small batch agrees far less than they do, but it agrees.
+The limits were chosen on the seeds below 30,000 of `scripts/bench diagnosis`.
 """
 
 import math
@@ -11,7 +12,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 
-from p2pnode.monitoring.members.figures import RECENT_STEPS, Figures, Mean
+from p2pnode.monitoring.members.figures import RECENT_STEPS, Figures, Mean, Period
 from p2pnode.monitoring.members.measures import MEMBERS_MIN, SIGNS_MIN
 from p2pnode.outputs.account import Trait
 
@@ -27,6 +28,9 @@ PAUSE_MAX = 2 * RECENT_STEPS
 _TREND_MARGIN, _TREND_DEVIATIONS = 0.35, 6
 """A trend stands out this far below zero, the others' and its own mean, and by so many usual standard deviations."""
 
+_TREND_GAP = 0.9
+"""Without harm to the model, it must also lie so far below the others' median."""
+
 
 @dataclass(frozen=True, slots=True)
 class _Limit:
@@ -37,7 +41,9 @@ class _Limit:
         late_margin: It replaces `recent_margin` after `_INDEPENDENT_STEPS`, when the figures have settled.
         sign: It is −1 if a high figure stands out.
         gap: Two figures that are closer count as equal, also near zero.
-        enough: A higher figure never stands out, however alike the others are.
+        ceiling: A higher figure never stands out, however alike the others are.
+        recent_ceiling: It replaces the `ceiling` wherever the `recent_margin` applies.
+        in_company: The further margin of a member if another one is as low. Sound sites share classes with few others.
         steps_min: A figure of fewer steps has the margin of the recent steps. Without one, it is not judged.
         signs_min: A figure of fewer weights is not judged.
         is_lasting: Whether a correlation's chance part is the same in all steps. The margin then grows by two standard
@@ -53,7 +59,9 @@ class _Limit:
     late_margin: float | None = None
     sign: int = 1
     gap: float = 0.01
-    enough: float = math.inf
+    ceiling: float = math.inf
+    recent_ceiling: float = math.inf
+    in_company: float = 0.0
     steps_min: int = RECENT_STEPS
     signs_min: int = 0
     is_lasting: bool = False
@@ -66,9 +74,29 @@ _LIMITS: dict[Trait, _Limit] = {
     "long": _Limit("length", 1, math.log(3.5), math.log(10), math.log(3.5), sign=-1, steps_min=1),
     "short": _Limit("length", 1, math.log(4.5), late_margin=math.log(4.5), signs_min=SIGNS_MIN),
     # Among unlike sites, all agreements are near zero and a sound one may be negative. The wide gap allows for that.
-    "disagrees": _Limit("agreement", 0.8, 0.02, 0.17, gap=0.07, enough=0.2, signs_min=SIGNS_MIN, is_lasting=True),
-    # The noise of a small batch can halve a sound site's response.
-    "responds differently": _Limit("response", 0.45, 0, 0.09, signs_min=SIGNS_MIN, is_noisy=True),
+    "disagrees": _Limit(
+        "agreement",
+        0.8,
+        0.02,
+        0.17,
+        gap=0.07,
+        ceiling=0,
+        recent_ceiling=-0.2,
+        in_company=0.1,
+        signs_min=SIGNS_MIN,
+        is_lasting=True,
+    ),
+    "responds differently": _Limit(
+        "response",
+        0.45,
+        0,
+        0.09,
+        ceiling=0,
+        recent_ceiling=-0.1,
+        steps_min=2 * RECENT_STEPS,
+        signs_min=SIGNS_MIN,
+        is_noisy=True,
+    ),
     "little weight": _Limit("weight", 0.25, 0.05),
 }
 
@@ -104,27 +132,40 @@ class Outlier:
         return "" if self.since is None else f", since about step {self.since}"
 
 
-def outliers(figures: Mapping[str, Figures]) -> Iterator[Outlier]:
-    """Yields each member that stands out, or did so for long, once for each way in which it does."""
+def outliers(
+    figures: Mapping[str, Figures], best_step: int | None = None, *, harmed: bool = False
+) -> Iterator[Outlier]:
+    """Yields each member that stands out, once for each way in which it does.
+
+    A period that has ended expires once the model is better than ever, after its `best_step`. Until then it counts if
+    the model is `harmed`, or if it was a clear sudden change, whose cause may last although its trend fades.
+    """
     present = (one for is_recent in (True, False) for one in beyond_limits(figures, is_recent=is_recent))
     found = {(one.member, one.trait): one for one in present}
     for member, own in figures.items():
         for trait, periods in own.periods.items():
-            if periods and (one := _with_periods(found.get((member, trait)), member, trait, own)) is not None:
-                found[member, trait] = one
+            if (one := found.get((member, trait))) is not None:
+                if periods and own.trained.steps - (period := periods[max(periods)]).last_look <= PAUSE_MAX:
+                    found[member, trait] = replace(one, since=_since(max(periods), period))
+            elif best_step is not None and (
+                late := [
+                    at for at, each in periods.items() if each.last_step >= best_step and (harmed or _is_clear(each))
+                ]
+            ):
+                period = periods[first := max(late, key=lambda at: periods[at].gravity)]
+                figure, times = (period.value, period.usual), (_since(first, period), period.last_step)
+                found[member, trait] = Outlier(member, trait, *figure, False, *times, period.is_sudden)
     return iter(found.values())
 
 
-def _with_periods(present: Outlier | None, member: str, trait: Trait, own: Figures) -> Outlier | None:
-    """Dates a `present` outlier by the latest period. Without one, returns the gravest period if it still counts."""
-    periods = own.periods[trait]
-    first = max(periods) if present else max(periods, key=lambda step: periods[step].gravity)
-    period = periods[first]
-    since = first if period.is_sudden or period.first_look > 2 * RECENT_STEPS else None
-    if present:
-        return replace(present, since=since) if own.trained.steps - period.last_look <= PAUSE_MAX else None
-    ended = Outlier(member, trait, period.value, period.usual, False, since, period.last_step, period.is_sudden)
-    return ended if period.gravity >= 1 else None
+def _is_clear(period: Period) -> bool:
+    """In a settled run, a few hard samples often turn a sound site's trend, but only briefly and by less."""
+    has_lasted = period.last_look > period.first_look
+    return period.is_sudden and has_lasted and period.usual - period.value >= _TREND_GAP
+
+
+def _since(first: int, period: Period) -> int | None:
+    return first if period.is_sudden or period.first_look > 2 * RECENT_STEPS else None
 
 
 def opposed_trends(trends: Mapping[str, float], figures: Mapping[str, Figures]) -> Iterator[Outlier]:
@@ -166,12 +207,16 @@ def _can_judge(mean: Mean, limit: _Limit) -> bool:
 def _beyond(trait: Trait, means: Mapping[str, Mean], *, is_recent: bool) -> dict[str, Outlier]:
     limit, found = _LIMITS[trait], {}
     values = {name: limit.sign * (mean.recent if is_recent else mean.whole) for name, mean in means.items()}
-    ordinary, lately = _reference(values.values()), _reference([limit.sign * mean.recent for mean in means.values()])
-    usual_steps = median(mean.steps for mean in means.values())
+    recent = {name: limit.sign * mean.recent for name, mean in means.items()}
+    ordinary, lately = _reference(values.values()), _reference(recent.values())
+    usual_steps, usual_now = median(mean.steps for mean in means.values()), median(recent.values())
+    second_lowest = sorted(values.values())[1]
     for name, value in values.items():
         # A member that came late has missed the first steps, in which all agree most.
         reference = min(ordinary, lately) if means[name].steps + _FEW_STEPS < usual_steps else ordinary
-        if value < _bound(reference, means[name], limit, is_recent=is_recent):
+        reference = max(reference - limit.in_company, min(reference, second_lowest))
+        has_ended = recent[name] >= usual_now - limit.margin / 2
+        if not has_ended and value < _bound(reference, means[name], limit, is_recent=is_recent):
             usual = median(other for member, other in values.items() if member != name)
             found[name] = Outlier(name, trait, limit.sign * value, limit.sign * usual, is_recent)
     return found
@@ -184,11 +229,13 @@ def _reference(values: Collection[float]) -> float:
 def _bound(reference: float, mean: Mean, limit: _Limit, *, is_recent: bool) -> float:
     """Returns the figure below which a member with this mean stands out beside the `reference`."""
     steps = min(mean.steps, RECENT_STEPS if is_recent else _INDEPENDENT_STEPS)
-    margin = limit.recent_margin if is_recent or mean.steps < limit.steps_min else limit.margin
+    is_brief = is_recent or mean.steps < limit.steps_min
+    margin, ceiling = (limit.recent_margin, limit.recent_ceiling) if is_brief else (limit.margin, limit.ceiling)
     if is_recent and mean.steps > _INDEPENDENT_STEPS and limit.late_margin is not None:
         margin = limit.late_margin
-    margin *= math.sqrt(max(1, RECENT_STEPS / steps))
+    chance = math.sqrt(max(1, RECENT_STEPS / steps))
+    margin *= chance
     margin += 2 / math.sqrt(mean.signs) if limit.is_lasting else 0
     # The gap decides if all figures are near zero or negative, as among unlike sites whose model has converged.
     gap = limit.gap + margin / 2 + (math.sqrt(mean.variance / steps) if limit.is_noisy else 0)
-    return min(limit.share * reference - margin, reference - gap, limit.enough)
+    return min(limit.share * reference - margin, reference - gap, ceiling * chance)

@@ -26,6 +26,7 @@ from p2pnode.node.rounds.certified.final_model import FinalModel, Signed
 from p2pnode.node.rounds.payloads import sent_state
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.rounds.scores.harm import harm_of
 from p2pnode.node.rounds.scores.record import Record
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
@@ -43,7 +44,7 @@ from p2pnode.node.runtime.model_checks import (
 from p2pnode.node.runtime.startup.judge_secret import judge_secret
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.tally import RunCounts
-from p2pnode.outputs.account import AccountJson
+from p2pnode.outputs.account import AccountJson, HarmJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
@@ -136,6 +137,9 @@ class Worker(ABC):
     _own_scores_at_end: tuple[Record, Score | None] = Record(), None
     """The site's scores on the way, and that of the final model on the same data. `_evaluate_final` sets them."""
 
+    _last_harm: tuple[dict[int, Score] | None, HarmJson | None] = None, None
+    """The scores that `harm_of` has last judged, and its answer. Hundreds of scores take too long for each status."""
+
     def __init__(self, context: WorkerContext, trainer: Learner) -> None:
         member, history = context.member, context.history
         home, genesis, config, log = member.home, member.genesis, member.config, member.log
@@ -222,7 +226,26 @@ class Worker(ABC):
     @property
     def account(self) -> AccountJson:
         """How each member's updates compare with the others'. Thread-safe."""
-        return account_of(self._history.members.state(), self.lowered, self._account_terms)
+        return account_of(self._history.members.state(), self.lowered, self._account_terms, self._harm())
+
+    def _harm(self) -> HarmJson | None:
+        """Goes by the site's scores, unless these miss a ruin that the run has found otherwise."""
+        record, final = self._own_scores_at_end
+        rounds = (self._scores_so_far().comparable() if final is None else record).rounds
+        scores = {step: one.own for step, one in rounds.items() if one.own}
+        if final is not None and self._ends_with_last:
+            scores[self.model_step] = final
+        judged, harm = self._last_harm
+        if scores != judged:
+            harm = harm_of(self._config.name, scores, is_final=self._steps in scores)
+            self._last_harm = scores, harm
+        is_ruined = any(one.kind in ("rolled back", "weights exploded") for one in self.verdicts)
+        if (harm is None and self.work.has_diverged) or (is_ruined and (harm is None or harm["level"] == "none")):
+            return {"level": "lasting", "figures": None, "best_step": harm["best_step"] if harm else None}
+        return {**harm, "level": "lasting"} if harm and is_ruined else harm
+
+    def _scores_so_far(self) -> Record:
+        return Record() if self.scores is None else self.scores.record
 
     def _compares_updates(self, step: int) -> bool:
         """Draws whether the account gets the updates of this step."""

@@ -31,34 +31,34 @@ class OwnScores:
     def __init__(self, measure: Callable[[], Evaluation | None], checkpoint: Checkpoint | None) -> None:
         self._measure = measure
         saved = None if checkpoint is None else checkpoint.tensors.get(_SAVED)
-        self._record = Record() if saved is None else Record.load(saved.tobytes())
+        self.record = Record() if saved is None else Record.load(saved.tobytes())
 
     def add_initial(self) -> None:
         """Evaluates the present model as the initial one, unless that is done."""
-        if 0 not in self._record.rounds and (seen := self._measure()) is not None:
+        if 0 not in self.record.rounds and (seen := self._measure()) is not None:
             self.add(0, score_of(seen))
 
     def add(self, steps: int, score: Score) -> None:
         """Records the score of the model after so many steps."""
-        self._record.add(steps, Entry(score), best=None)
+        self.record.add(steps, Entry(score), best=None)
 
     def state(self) -> dict[str, NDArray[np.uint8]]:
         """Returns the arrays that a checkpoint must hold."""
-        return {_SAVED: np.frombuffer(self._record.dump(), np.uint8)}
+        return {_SAVED: np.frombuffer(self.record.dump(), np.uint8)}
 
     def comparable(self, final: Evaluation) -> tuple[Record, Score | None]:
         """Returns the earlier scores, and the present model's on the same samples, or None if it has no such score.
 
         `final` is the present model's evaluation on all test data.
         """
-        record = self._record.comparable()
+        record = self.record.comparable()
         sizes = {entry.own.samples for entry in record.rounds.values() if entry.own}
         seen = self._measure() if sizes - {final.samples} else final
         return record, None if seen is None or seen.samples not in sizes else score_of(seen)
 
     def of_samples(self, samples: int | None) -> dict[int, Entry]:
         """Returns the scores that were taken on so many samples."""
-        return {step: one for step, one in self._record.rounds.items() if one.own and one.own.samples == samples}
+        return {step: one for step, one in self.record.rounds.items() if one.own and one.own.samples == samples}
 
 
 def scores_of_script(examiner: Examiner, steps: int, earlier: OwnScores | None = None) -> tuple[Record, Score | None]:

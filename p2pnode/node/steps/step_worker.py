@@ -26,6 +26,7 @@ from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.scores.best import put_model
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.examiner import Examiner
+from p2pnode.node.rounds.scores.record import Record
 from p2pnode.node.rounds.scores.scoreboard import Terms
 from p2pnode.node.rounds.scores.verdicts import wants_back, went_back
 from p2pnode.node.runtime.divergence.growth import size_of
@@ -184,6 +185,9 @@ class ComputeWorker(Worker):
             case Finish():
                 self.finish()
         return None
+
+    def _scores_so_far(self) -> Record:
+        return Record() if self._own_scores is None else self._own_scores.record
 
     def _lowered(self) -> dict[int, Lowered]:
         return {} if self._judge is None else self._judge.accounts.lowered()

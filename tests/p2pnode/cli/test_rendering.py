@@ -166,13 +166,8 @@ def test_status_lists_the_open_changes_of_the_network():
     assert rows({**STATUS, "proposals": []})["open changes"] == ["none"]
 
 
-def test_status_of_an_earlier_release_says_whose_weight_was_lowered_and_why():
-    recovered = {"member": "node2", "factor": 1.0, "rounds": 1, "mean": 0.999, "cause": "setback"}
+def test_status_of_an_earlier_release_has_no_account():
     assert not printed(account_table(account_in(STATUS)), 200)
-    text = printed(account_table(account_in({**STATUS, "lowered": [recovered]})), 200)
-    assert text.startswith("node2 had a lowered weight in 1 round, but not in its last")
-    assert "Its updates undid" in text
-    assert "proves no attack" in text
 
 
 def test_status_lists_late_and_banned_peers():

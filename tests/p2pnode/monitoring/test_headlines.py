@@ -8,7 +8,7 @@ import pytest
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.headlines import STALL_S, Observation, headlines
 from tests.made_up import proof
-from tests.member_updates import account, book_of, scaled
+from tests.member_updates import account, book_of, harm, scaled
 from tests.p2pnode.monitoring.test_metrics import STATUS
 from tests.quotations import assert_quoted
 
@@ -110,7 +110,7 @@ def test_proof_of_a_node_in_a_container_gets_the_paths_of_this_machine():
 
 
 def test_member_that_stands_out_at_most_nodes_is_named_with_a_removal_that_fits_the_run_and_keeps_f():
-    sound, faulty = account(book_of()), account(book_of(scaled(30)), can_spare_one=False)
+    sound, faulty = account(book_of()), account(book_of(scaled(30)), harm=harm(), can_spare_one=False)
 
     def remedy(*accounts, **status):
         statuses = [waiting(f"node{i}", 0) | {"account": one} | status for i, one in enumerate(accounts)]
@@ -119,5 +119,5 @@ def test_member_that_stands_out_at_most_nodes_is_named_with_a_removal_that_fits_
 
     assert not remedy(faulty, sound, sound)
     assert not remedy(faulty, faulty, proofs=[proof("node4")])
-    assert "invite another site first, and then run `p2pnode members propose" in remedy(sound, faulty, faulty)
-    assert remedy(faulty, finished=True).endswith("next propose HOME --remove node4 --add NAME`")
+    assert "stop all nodes, and invite another site" in remedy(sound, faulty, faulty)
+    assert remedy(faulty, finished=True).endswith("next propose HOME --kept best --remove node4 --add NAME`")

@@ -132,16 +132,16 @@ def of_own_scores(
             yield _NO_LOSS
         return
     step, latest = _lowest(scores), max(scores, default=0)
-    ruined = step > 0 and _is_ruined(exported, latest, scores, step)
+    ruined = step > 0 and has_suffered(exported, latest, scores, step)
     fell = ruined or (step > 0 and is_much_worse(exported, scores[step], initial))
     lags = local is not None and is_much_worse(exported, local, initial) and _lacks_most(exported, local, initial)
     if unpooled is not None and is_much_worse(exported, unpooled, initial):
         remedy = "name the BatchNorm layers in personal=, or use GroupNorm" if own_code else _COMPARE_DATA
         cause = (
-            f"With this site's own BatchNorm statistics it has {_figures(unpooled)}, so the pooled ones do not fit "
+            f"With this site's own BatchNorm statistics it has {figures_of(unpooled)}, so the pooled ones do not fit "
             f"these data. Remedy: {remedy}"
         )
-        yield ModelVerdict("worse than local", f"the exported model has {_figures(exported)} at this site. {cause}")
+        yield ModelVerdict("worse than local", f"the exported model has {figures_of(exported)} at this site. {cause}")
         return
     if fell and keep_best:
         remedy = "if your data differ from theirs, use personal=" if own_code else _COMPARE_DATA
@@ -168,26 +168,26 @@ def of_own_scores(
         )
     else:
         cause = f"Remedy: {_TRY_ALONE}"
-    found = f"at this site the exported model has {_figures(exported)}"
+    found = f"at this site the exported model has {figures_of(exported)}"
     if initial is not None and _is_no_better(exported, initial):
-        yield ModelVerdict("no better", f"{found}, no better than the initial one with {_figures(initial)}. {cause}")
+        yield ModelVerdict("no better", f"{found}, no better than the initial one with {figures_of(initial)}. {cause}")
     elif ruined:
         yield ModelVerdict(
-            "worse than earlier", f"{found}, much worse than {unit} {step} with {_figures(scores[step])}. {cause}"
+            "worse than earlier", f"{found}, much worse than {unit} {step} with {figures_of(scores[step])}. {cause}"
         )
     elif lags and local is not None:
         yield ModelVerdict(
-            "worse than local", f"{found}, much worse than its local model with {_figures(local)}. {cause}"
+            "worse than local", f"{found}, much worse than its local model with {figures_of(local)}. {cause}"
         )
     elif fell:
-        since = f"{unit} {step} with {_figures(scores[step])}"
+        since = f"{unit} {step} with {figures_of(scores[step])}"
         yield ModelVerdict(
             "higher loss", f"{found}. Its loss has slowly risen since {since}, as by overfitting. {cause}"
         )
     elif initial is not None and _has_no_lower_loss(exported, initial):
         yield ModelVerdict(
             "higher loss",
-            f"{found}. It is right more often than the initial one with {_figures(initial)}, but its loss is no "
+            f"{found}. It is right more often than the initial one with {figures_of(initial)}, but its loss is no "
             "lower. Remedy: do not rely on its probabilities, and compare its accuracy with the share of the "
             "commonest class",
         )
@@ -216,8 +216,8 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
     worse = []
     for name, score in exported.items():
         scores = {step: one.sites[name] for step, one in record.rounds.items() if name in one.sites}
-        if (step := _lowest(scores)) and _is_ruined(score, max(scores), scores, step):
-            worse.append(f"{name!r} ({_figures(score)}; in round {step} {_figures(scores[step])})")
+        if (step := _lowest(scores)) and has_suffered(score, max(scores), scores, step):
+            worse.append(f"{name!r} ({figures_of(score)}; in round {step} {figures_of(scores[step])})")
     if worse:
         more = f" and {len(worse) - _QUOTED_MAX} more" if worse[_QUOTED_MAX:] else ""
         sites = ", ".join(worse[:_QUOTED_MAX]) + more
@@ -262,7 +262,11 @@ def lacks_personal_layers(step: int, option: str = "rollback") -> ModelVerdict:
 def rolled_back(record: Record, step: int, steps: int) -> ModelVerdict:
     """Says that the network has certified the model of round `step`, and not that after all its `steps`."""
     last, earlier = (record.rounds.get(at, Entry()).own for at in (steps, step))
-    here = f" At this site the last has {_figures(last)}, and that one {_figures(earlier)}." if last and earlier else ""
+    here = (
+        f" At this site the last has {figures_of(last)}, and that one {figures_of(earlier)}."
+        if last and earlier
+        else ""
+    )
     return ModelVerdict(
         "rolled back",
         f"most sites found the last model much worse than that of round {step}, so the network has certified that one."
@@ -275,9 +279,9 @@ def went_back(last: Score, best: Score, step: int, steps: int) -> ModelVerdict:
     """Says that a site of an asynchronous recipe ends with its model of `step`, and not that after all its `steps`."""
     return ModelVerdict(
         "rolled back",
-        f"at this site the last model has {_figures(last)}, so the site ends with its model of step {step}, which has "
-        f"{_figures(best)}. Remedy: look for a member that stands out, and check the learning rate. `p2pnode export "
-        f"--kept {steps}` writes the last model",
+        f"at this site the last model has {figures_of(last)}, so the site ends with its model of step {step}, which "
+        f"has {figures_of(best)}. Remedy: look for a member that stands out, and check the learning rate. "
+        f"`p2pnode export --kept {steps}` writes the last model",
     )
 
 
@@ -341,7 +345,7 @@ def _has_leapt(score: Score, step: int, losses: Mapping[int, float]) -> bool:
     return False
 
 
-def _is_ruined(score: Score, step: int, scores: Mapping[int, Score], best: int) -> bool:
+def has_suffered(score: Score, step: int, scores: Mapping[int, Score], best: int) -> bool:
     """Returns whether the model after `step` steps is much worse than the `best` of `scores`, and not just overfitted.
 
     The loss of an overconfident model rises slowly. A collapse on a rare outcome may undo less than a tenth of the gain
@@ -362,7 +366,7 @@ def wants_back(scores: Mapping[int, Score], best: int) -> bool:
     """
     last = max(scores)
     has_learned = 0 not in scores or not _is_no_better(scores[best], scores[0])
-    return has_learned and _is_ruined(scores[last], last, scores, best)
+    return has_learned and has_suffered(scores[last], last, scores, best)
 
 
 def _lacks_most(score: Score, local: Score, initial: Score | None) -> bool:
@@ -373,6 +377,6 @@ def _lacks_most(score: Score, local: Score, initial: Score | None) -> bool:
     return initial is None or not score.loss < (initial.loss + local.loss) / 2
 
 
-def _figures(score: Score) -> str:
+def figures_of(score: Score) -> str:
     accuracy = score.metrics.get("accuracy")
     return f"loss {score.loss:.4g}" + ("" if accuracy is None else f" and accuracy {accuracy:.3f}")

@@ -6,7 +6,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.members.account import AccountTerms, completed
 from p2pnode.monitoring.members.words import findings_of, table_of
 from tests.loopback import found_network
-from tests.member_updates import account, book_of, named, scaled
+from tests.member_updates import account, book_of, harm, named, scaled
 
 
 def terms_of(folder, nodes, **recipe):
@@ -43,27 +43,33 @@ def test_node_whose_model_differs_from_its_peers_does_not_name_itself():
     def offset(step, updates):
         updates[1:] += 0.3 * updates[1, ::-1] * (-1) ** step
 
-    book = book_of(offset)
-    assert named(account(book)) == {"node0": ["responds differently"]}
-    assert not named(account(book, measured_from="node0"))
-    assert "responds differently" in named(account(book_of(scaled(-1)), measured_from="node4"))["node4"]
+    assert not named(account(book_of(offset)))
+
+
+def test_lowered_weight_names_nobody_by_itself():
+    lowered = [{"member": "node4", "factor": 0.1, "rounds": 25, "mean": 0.1, "cause": "work"}]
+    assert "node4" not in str(account(book_of(), lowered)["notes"])
+    assert not named(account(book_of(), lowered))
+    assert named(account(book_of(scaled(30)), lowered)) == {"node4": ["long", "lowered"]}
 
 
 @pytest.mark.parametrize(
-    ("factor", "rounds", "mean", "words"),
+    ("seen", "opening", "ending"),
     [
-        (0.1, 3, 0.5, "lowered its weight"),
-        (0.8, 3, 0.5, ""),
-        (0.8, 25, 0.5, "lowered its"),
-        (1, 20, 0, "left it out"),
+        (None, "There are too few scores", "with yours"),
+        (harm("none"), "The model's scores have not fallen", "with yours"),
+        (harm("new"), "The model's latest score is much worse", "with yours"),
+        (harm(), "The model has suffered", "and run `p2pnode next propose HOME --kept best --remove node4`"),
+        (harm(best_step=0), "The model has suffered", "and run `p2pnode next propose HOME --remove node4`"),
     ],
 )
-def test_low_standing_is_always_noted_and_stands_out_if_it_is_deep_or_has_lasted(factor, rounds, mean, words):
-    found = account(book_of(), [{"member": "node2", "factor": factor, "rounds": rounds, "mean": mean, "cause": "work"}])
-    assert named(found) == ({"node2": ["lowered"]} if words else {})
-    assert words in str(found["members"][2]["observation"])
-    assert found["notes"][0].startswith("node2 ")
-    assert "%" not in found["notes"][0]
+def test_finding_says_first_whether_the_model_has_suffered_and_offers_a_removal_only_if_that_lasts(
+    seen, opening, ending
+):
+    (finding,) = findings_of(account(book_of(scaled(1e9)), harm=seen), None, finished=False).values()
+    assert finding.text.startswith(opening)
+    assert "node4 stands out: its updates are at least 10000 times as long" in finding.text
+    assert finding.remedy.endswith(ending)
 
 
 def test_proven_member_stands_out_also_under_masks_and_nothing_says_that_this_proves_no_attack():

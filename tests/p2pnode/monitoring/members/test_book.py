@@ -40,11 +40,23 @@ def test_any_updates_of_any_members_give_finite_figures():
         assert json.dumps(account(book), allow_nan=False)
 
 
-def test_figures_follow_the_names_through_a_change_of_the_members():
-    later = MemberBook(["node4", "new", "node1", "node2"], 1000)
-    later.restore(book_of(scaled(30)).state())
-    assert named(account(later)) == {"node4": ["long"]}
-    assert account(later)["members"][1]["length"] is None
+def test_figures_outlast_a_restart_but_are_no_evidence_among_other_members():
+    book = book_of(scaled(30))
+    book.record_pulls({4: 1.5})
+    same, changed = MemberBook([*book.state()], 1000), MemberBook(["node4", "new", "node1", "node2"], 1000)
+    for later in (same, changed):
+        later.restore(book.state())
+    assert (named(account(same)), named(account(changed))) == ({"node4": ["long"]}, {})
+    assert account(changed)["members"][0]["pull"] == 1.5
+
+
+@pytest.mark.parametrize(("trains_until", "traits"), [(0, {}), (2, {"a": ["idle"]})])
+def test_site_that_has_never_taken_a_step_is_no_suspect(trains_until, traits):
+    book, random = MemberBook("abc", 100), np.random.default_rng(0)
+    for step in range(20):
+        trains = step < trains_until
+        book.record_updates(range(3), random.normal(size=(3, 100)) * [[trains], [1], [1]], [10 * trains, 10, 10])
+    assert (named(account(book)), book.abstains(0)) == (traits, not traits)
 
 
 def test_member_that_stands_out_again_and_again_keeps_few_periods_and_the_longest():

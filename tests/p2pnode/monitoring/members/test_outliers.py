@@ -5,7 +5,7 @@ import pytest
 from pydantic import TypeAdapter
 
 from p2pnode.monitoring.members.book import MemberBook
-from p2pnode.monitoring.members.figures import Figures, Mean
+from p2pnode.monitoring.members.figures import Figures, Mean, Period
 from p2pnode.monitoring.members.outliers import outliers
 from tests.member_updates import account, book_of, named, scaled
 
@@ -62,19 +62,31 @@ def test_fault_in_the_last_tenth_has_the_limits_of_one_at_the_start(factor, trai
     assert 360 < found[0].since < 390
 
 
-@pytest.mark.parametrize(("until", "is_named"), [(130, False), (550, True)])
-def test_fault_that_has_ended_stays_named_only_if_it_has_lasted(until, is_named):
-    found = [*outliers(book_of(scaled(10, since=100, until=until), steps=800, length=9, unlike=0).state())]
+@pytest.mark.parametrize(("best_step", "is_named"), [(100, True), (700, False)])
+def test_fault_that_has_ended_stays_named_only_while_the_model_has_not_recovered_from_it(best_step, is_named):
+    book = book_of(scaled(1000, since=100, until=550), steps=800, length=9, unlike=0)
+    found = [*outliers(book.state(), best_step, harmed=True)]
+    assert not any(outliers(book.state(), best_step))
     assert [(one.member, one.trait) for one in found] == [("node4", "long")] * is_named
-    assert all(100 < one.since < 140 and abs(one.until - until) < 100 for one in found)
+    assert all(100 < one.since < 140 and abs(one.until - 550) < 150 for one in found)
 
 
-def test_wrong_sign_in_a_settled_run_is_named_by_its_trend_also_after_a_restart():
+def test_wrong_sign_in_a_settled_run_is_named_by_its_trend_until_the_model_improves_also_after_a_restart():
     stored = TypeAdapter(dict[str, Figures])
     figures = stored.validate_json(stored.dump_json(book_of(scaled(-1, since=370), steps=400).state()))
-    sudden = [*outliers({name: Figures(periods=one.periods) for name, one in figures.items()})]
+    periods = {name: Figures(periods=one.periods) for name, one in figures.items()}
+    assert not any(outliers(periods, best_step=400))
+    sudden = [*outliers(periods, best_step=370)]
     assert [(one.member, one.trait, one.is_sudden) for one in sudden] == [("node4", "responds differently", True)]
     assert 370 < sudden[0].since < 390
+
+
+@pytest.mark.parametrize(
+    ("looks", "value", "usual", "is_named"), [(0, -0.7, 0.5, False), (12, -0.48, 0.35, False), (8, -0.74, 0.58, True)]
+)
+def test_brief_or_weak_sudden_change_counts_only_if_the_model_has_suffered(looks, value, usual, is_named):
+    figures = {"a": Figures(periods={"responds differently": {300: Period(350, 90, 90 + looks, value, usual, True)}})}
+    assert [any(outliers(figures, 200, harmed=harmed)) for harmed in (False, True)] == [is_named, True]
 
 
 def test_trends_of_few_independent_weights_name_nobody():
@@ -83,7 +95,7 @@ def test_trends_of_few_independent_weights_name_nobody():
         directions = random.normal(size=(4, 100))
         for _ in range(300):
             book.record_updates(range(4), random.normal(size=(4, 4)) @ directions)
-        assert not any(one.is_sudden for one in outliers(book.state()))
+        assert not any(one.is_sudden for one in outliers(book.state(), best_step=0))
 
 
 def test_single_step_suffices_only_for_a_huge_update():
@@ -118,8 +130,10 @@ def test_wrong_sign_is_named_although_all_training_ends_after_five_steps():
     ("measure", "values", "is_named"),
     [
         ("response", [0.06, 0.11, 0.12, 0.13, 0.15], False),  # a sound site with a small batch
-        ("response", [0.01, 0.11, 0.12, 0.13, 0.15], True),  # other units
+        ("response", [-0.01, 0.07, 0.07, 0.09, 0.1], True),  # other units
         ("agreement", [-0.11, -0.025, -0.02, -0.01, 0.01], False),  # a sound site with other shares of the classes
+        ("agreement", [0.06, 0.41, 0.43, 0.43, 0.45], False),  # Adam among sites with SGD
+        ("agreement", [-0.07, -0.05, 0.07, 0.08, 0.09, 0.09, 0.1], False),  # two sites with classes of their own
         ("agreement", [0.46, 0.66, 0.66, 0.67], False),  # a small batch among alike sites
         ("agreement", [-0.01, 0.10, 0.10, 0.11, 0.11], True),  # another order of the words
     ],
@@ -129,7 +143,7 @@ def test_figures_of_measured_sites_are_told_apart(measure, values, is_named):
     assert [one.member for one in outliers(figures)] == ["0"] * is_named
 
 
-@pytest.mark.parametrize(("agreement", "is_named"), [(0.02, False), (-0.2, True)])
+@pytest.mark.parametrize(("agreement", "is_named"), [(0.02, False), (-0.25, True)])
 def test_newcomer_is_not_compared_with_steps_that_it_has_missed(agreement, is_named):
     figures = {name: Figures(agreement=Mean(0.4, 0.02, 60, 60, 4000)) for name in "abcd"}
     figures["new"] = Figures(agreement=Mean(agreement, agreement, 40, 40, 4000))

@@ -63,7 +63,7 @@ class Setting:
             verdicts=(),
             scores=None,
             privacy=None,
-            account={"members": [], "notes": [], "can_spare_one": True},
+            account={"members": [], "harm": None, "notes": [], "can_spare_one": True},
             lowered=[],
             tally=SimpleNamespace(totals=SimpleNamespace(miscalculations=0), aggregated={}, included={}),
             work=SimpleNamespace(missed=(), taken=0, is_ruined=False),

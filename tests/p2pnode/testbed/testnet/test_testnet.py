@@ -92,7 +92,7 @@ def test_rounds_without_a_late_nodes_update_count_as_exchanges(tmp_path):
 @pytest.mark.parametrize(
     ("shares", "means", "ending"),
     [
-        ([0.5, None, 0.7], (0.6, 0.3), "2 of 3 steps; its pull is 90% of an equal one"),
+        ([0.5, None, 0.7], (0.6, 0.3), "steps; the rule has cut its updates by 95%; its pull is 90% of an equal one"),
         ([None] * 3, (None, None), "2 of 3 steps"),
     ],
     ids=["examined", "never examined"],
@@ -106,7 +106,7 @@ def test_excluded_share_is_the_mean_over_the_examined_vectors_of_an_attacker(tmp
     node.home.history.write_text(json.dumps(history))
     row = testnet._attacker_row("liar", [node], SimpleNamespace(consensus=None))
     assert (row["excluded"], row["excluded_usual"]) == means
-    account = {"members": [{"name": "liar", "pull": means[0] and 0.9}], "notes": []}
+    account = {"members": [{"name": "liar", "pull": means[0] and 0.9, "weight": means[0] and 0.05}], "notes": []}
     summary = {"steps": 3, "exchanges": [{"rule": "trimmed-mean"}], "account": account}
     assert rendering._attacker(row, summary).endswith(ending)
 
