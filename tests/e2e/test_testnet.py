@@ -46,6 +46,7 @@ HONEST = [
     "used_by_peers",
     "calibration",
     "roc",
+    "choice",
     "verdicts",
     "findings",
     "model_file",

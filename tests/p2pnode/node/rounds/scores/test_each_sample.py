@@ -115,7 +115,7 @@ def test_training_data_are_not_scored(kept):
 def test_table_keeps_its_patients_and_a_digest_of_its_outcomes_unless_its_tests_repeat(kept):
     def of_table(times, *, repeat=False):
         found = Scores("C-index", np.ones(3), patients=np.array([0.7, 0.2, 0.7]))
-        return kept(nn.PReLU(), *NUMBERS, score=lambda *_: found, outcome=np.array(times), tests_repeat=repeat)
+        return kept(nn.PReLU(), *NUMBERS, score=lambda *_: found, outcome=np.array(times), has_held_out=not repeat)
 
     assert of_table([1, 2, 3]).tested.patients.tolist() == [1, 0, 1]
     assert of_table([1, 2, 3]).labels == of_table([1, 2, 3]).labels != of_table([1, 2, 4]).labels
