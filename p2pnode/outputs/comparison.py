@@ -96,6 +96,9 @@ class ComparisonJson(TypedDict):
 
 ModelKind = Literal["alone", "joint", "tuned"]
 
+OWN_VERDICTS = "worse than alone", "better at home"
+"""These kinds of verdicts say that the joint model does not suit a site, and which model it should take."""
+
 
 class CandidateJson(TypedDict):
     """One model that a site can take, with its score on the site's held-out data."""

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.monitoring.headlines import Observation
+from p2pnode.monitoring.members.words import account_in
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import RunRecord
 from p2pnode.outputs.result import ResultJson, as_result
@@ -37,7 +38,7 @@ class FinishedNode:
             finished=True,
             failure=failure,
             removed=removed,
-            account=self.result.get("account"),
+            account=account_in(self.result),
             verdicts=self.result.get("verdicts", ()),
         )
 

@@ -6,6 +6,7 @@ from typing import Any, TypedDict
 
 from p2pnode.findings import Finding
 from p2pnode.outputs.account import AccountJson, MemberAccountJson, RemovalJson
+from p2pnode.outputs.comparison import OWN_VERDICTS
 from p2pnode.system.user_text import quoted
 
 _NO_PROOF = "This proves no attack: unusual data or settings, or other members, can cause it too"
@@ -37,10 +38,15 @@ class AccountTableJson(TypedDict):
 
 
 def account_in(document: Mapping[str, Any]) -> AccountJson:
-    """Returns the account of a status, a result or a summary. One of an earlier release has no pulls, or no members."""
+    """Returns the account of a status, a result or a summary. One of an earlier release has no pulls, or no members.
+
+    A site that the joint model does not suit has a verdict which says so, and is not also told that it stands out.
+    """
+    is_told = any(one["kind"] in OWN_VERDICTS for one in document.get("verdicts") or ())
+    cleared = {document.get("name"): {"stands_out": [], "observation": None}} if is_told else {}
     stored = document.get("account") or {"members": [], "notes": []}
     return {
-        "members": [{"pull": None, "weight": None} | one for one in stored["members"]],
+        "members": [{"pull": None, "weight": None} | one | cleared.get(one["name"], {}) for one in stored["members"]],
         "harm": stored.get("harm"),
         "removed": stored.get("removed", []),
         "notes": stored["notes"],

@@ -14,12 +14,13 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import disk_errors
 from p2pnode.findings import Finding
 from p2pnode.monitoring.log import Log, code_of
+from p2pnode.monitoring.members.words import account_in, findings_of
 from p2pnode.node.final_weights.own_runs import OWN, next_step, own_file
 from p2pnode.node.final_weights.saving import file_content, run_metadata
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 from p2pnode.node.runtime.status import Result
-from p2pnode.outputs.comparison import ModelKind
+from p2pnode.outputs.comparison import OWN_VERDICTS, ModelKind
 from p2pnode.sitedata.evaluation.choice import Candidate, candidates_of, choose, lag
 from p2pnode.sitedata.evaluation.preference import Tested
 from p2pnode.sitedata.site import data_metadata
@@ -32,8 +33,6 @@ from p2pnode.training.parameters import weights
 
 CHEAP_NUMBERS = 2**25
 """Without `compare`, only a model with at most so many numbers gets a tuned copy."""
-
-_KINDS = "worse than alone", "better at home"
 
 
 def save_own(home: Home, genesis: Genesis, kind: ModelKind, module: nn.Module, scaler: Scaler | None) -> str:
@@ -88,10 +87,12 @@ def add_to_result(home: Home, kind: ModelKind, joint: Tested, own: Candidate) ->
     earlier = candidates_of(result["choice"]) if result.get("choice") else {}
     models = {name: one for name, one in earlier.items() if one.tested.measure == joint.measure}
     models |= {"joint": Candidate(joint), kind: own}
-    codes = [code_of("verdict", one) for one in _KINDS]
-    result["verdicts"] = [one for one in result.get("verdicts", ()) if one["kind"] not in _KINDS]
+    codes = [code_of("verdict", one) for one in OWN_VERDICTS]
+    standing_out = findings_of(account_in(result), result["name"], finished=True).get(result["name"])
+    result["verdicts"] = [one for one in result.get("verdicts", ()) if one["kind"] not in OWN_VERDICTS]
     result["findings"] = [one for one in result.get("findings", ()) if one["code"] not in codes]
     if (verdict := verdict_of(home, models)) is not None:
+        result["findings"] = [one for one in result["findings"] if not standing_out or one != standing_out.as_json()]
         result["verdicts"].append({"kind": verdict.kind, "text": verdict.text})
         result["findings"].append(Finding.of(code_of("verdict", verdict.kind), "note", verdict.text).as_json())
     text = dump_json(result | {"choice": choose(models)}, indent=2) + "\n"

@@ -121,3 +121,11 @@ def test_damaged_lines_hide_no_other_warning(lines):
     whole = [json.dumps(event) for event in (*start("a"), warning("kept"))]
     assert odd("kept") in warnings_of([*lines, *whole], ["a"]).found
     assert odd("kept") in warnings_of(_condensed([*lines, *whole], 10_000).splitlines(), ["a"]).found
+
+
+@pytest.mark.parametrize(("kind", "named"), [("worse than alone", ["b"]), ("higher loss", ["a", "b"])])
+def test_site_that_is_worse_off_than_alone_is_not_told_that_it_stands_out(kind, named):
+    members = [{"name": name, "stands_out": ["opposed"], "observation": f"of {name}"} for name in "ab"]
+    result = {"name": "a", "account": {"members": members, "notes": []}, "verdicts": [{"kind": kind, "text": "bad"}]}
+    texts = " ".join(one.finding.text for one in with_result((), result) if one.finding.code == "account.stands-out")
+    assert [name for name in "ab" if f"of {name}" in texts] == named
