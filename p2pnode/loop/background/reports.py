@@ -9,6 +9,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.loop.site import TRAIN_LOSS
 from p2pnode.node.runtime.model_checks import loss_failure
 from p2pnode.node.runtime.status import Result
 from p2pnode.outputs.scores import ScoreJson
@@ -23,6 +24,8 @@ def with_report(result: Result, metrics: Mapping[str, float]) -> Result:
 
     A loss that is not finite makes the result a failure. Any metric removes the verdict that the model was not checked.
     """
+    if metrics.keys() == {TRAIN_LOSS}:  # The loss of the last batch says nothing about the final model.
+        return result
     if failure := loss_failure(metrics.get("loss", 0.0)):
         failure += ". A site without test data reports samples=0"
     known = result.metrics | {name: finite(value) for name, value in metrics.items() if name != "loss"}
