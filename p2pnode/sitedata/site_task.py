@@ -67,12 +67,13 @@ class SiteTask(Task):
 
     def tuned(self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool]) -> tuple[nn.Module, int]:
         """Returns a copy of the joint model after a short training on the site's rows, and that training's steps."""
-        genesis = shortened(self._genesis_at_home, compares=self.untrained is not None)
+        genesis = shortened(self.genesis_at_home, compares=self.untrained is not None)
         task = replace(self, factory=lambda: copied(joined), persons=None)
         return train_alone(task, self.rows, genesis, config, stopped, averages=True), optimizer_steps(genesis)
 
     @property
-    def _genesis_at_home(self) -> Genesis:
+    def genesis_at_home(self) -> Genesis:
+        """The genesis by whose schedule the site descends along the gradient for its own models."""
         return self.site.genesis
 
     def compare(

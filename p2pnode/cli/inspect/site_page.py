@@ -13,7 +13,7 @@ from p2pnode.monitoring.situation.page import figure, percent, scores_table, sho
 from p2pnode.node.final_weights.own_runs import export_command
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.outputs.account import AccountJson
-from p2pnode.outputs.comparison import CalibrationJson, ChoiceJson
+from p2pnode.outputs.comparison import CalibrationJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.joining import JoiningJson
 from p2pnode.outputs.report import CertificateJson, SiteJson, WarningJson
@@ -44,7 +44,7 @@ def setting(site: SiteJson) -> str:
 def opening(name: str, site: SiteJson, joining: JoiningJson | None, names: Names = _OWN_NAMES) -> Html:
     """The result, the scores, the warnings and the site's curves, of the parts of a `site_report`."""
     scores = scores_section(site["scores"], name, [one["name"] for one in site["members"]], site["left_out"], names)
-    return joined(_result(site, joining), _choice(site.get("choice")), scores, _warnings(site), _curves())
+    return joined(_result(site, joining), _choice(site), scores, _warnings(site), _curves())
 
 
 def closing(name: str, site: SiteJson) -> Html:
@@ -194,9 +194,12 @@ def _result(site: SiteJson, joining: JoiningJson | None) -> Html:
     )
 
 
-def _choice(choice: ChoiceJson | None) -> Html:
-    if choice is None:
+def _choice(site: SiteJson) -> Html:
+    if (choice := site.get("choice")) is None:
         return Html()
+    note = _ONLY_HERE + " The privacy budget covers neither this site's own models nor their scores." * bool(
+        site["privacy"]
+    )
     form, rows = format_of(choice["measure"]), []
     for one in choice["models"]:
         kind, is_taken = one["model"], one["model"] == choice["take"]
@@ -209,7 +212,7 @@ def _choice(choice: ChoiceJson | None) -> Html:
         "Which model should this site take?",
         tag("p", choice["summary"], class_="headline"),
         html_table("choice", ["model", choice["measure"], "95 % interval", "steps at home"], rows),
-        tag("p", tag("code", export_command("HOME", choice)), f" writes it. {_ONLY_HERE}", class_="note"),
+        tag("p", tag("code", export_command("HOME", choice)), f" writes it. {note}", class_="note"),
     )
 
 

@@ -31,8 +31,7 @@ class OwnTraining:
 
     def compare(self) -> Comparison | None:
         """Trains alone, and returns the comparison with the joint model; see `SiteTask.compare`."""
-        genesis = self._task.site.genesis
-        steps = None if genesis.training.newton else optimizer_steps(genesis)
+        steps = None if self._task.site.genesis.training.newton else optimizer_steps(self._task.genesis_at_home)
         return self._task.compare(
             self._trainer.module, self._config, self._stopped, lambda alone: self._keep("alone", alone, steps)
         )
@@ -62,7 +61,8 @@ class OwnTraining:
 
     def _keep(self, kind: ModelKind, module: nn.Module, steps: int | None) -> None:
         site, tested = self._task.site, self._tested(module)
-        if math.isfinite(tested.value) or kind == "alone":
+        # A training that was cut short must not replace the file that an earlier result names.
+        if not self._stopped() and (math.isfinite(tested.value) or kind == "alone"):
             self._models[kind] = Candidate(tested, steps, save_own(site.home, site.genesis, kind, module, site.scaler))
 
     def _tested(self, module: nn.Module) -> Tested:

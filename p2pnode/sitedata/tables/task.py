@@ -232,7 +232,7 @@ class TableTask(SiteTask):
         return not self.tests_repeat
 
     @property
-    def _genesis_at_home(self) -> Genesis:
+    def genesis_at_home(self) -> Genesis:
         """Newton's method would forget the joint model in a step, so the site descends along the gradient."""
         genesis = schedule.without_noise(self.site.genesis)
         return schedule.for_other_model(genesis, self.schema) if genesis.training.newton else genesis
