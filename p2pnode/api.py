@@ -5,6 +5,7 @@ The model, data and loss are used unchanged. Training starts from the weights in
 
 import asyncio
 import logging
+import os
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -20,8 +21,9 @@ from torch import nn
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError
+from p2pnode.errors import EXIT_GOOD, ConfigError
 from p2pnode.extensions.user_code import user_code_errors
+from p2pnode.loop import environment
 from p2pnode.loop.host_output import decoupled_output
 from p2pnode.loop.left_out import (
     end_script_if_left_out,
@@ -184,7 +186,14 @@ async def _fit(
     unused: Sequence[str] = (),
 ) -> Fitted:
     """See `fit`. `options` are for `make_task`. `signals` stop the node, and `unused` are notices for the user."""
-    home = Home(folder)
+    if environment.is_alone():
+        raise ConfigError(
+            f"{environment.ALONE}=1: fit would join the network of {folder}",
+            remedy="unset the variable. To train alone, give fit the home of a network with one member",
+            code="fit.not-alone",
+        )
+    compares = environment.OWN_MODEL in os.environ
+    home = Home(Path(environment.home_of_script(folder) or folder) if compares else folder)
     config = NodeConfig.load(home.config)
     genesis = load_genesis(home, config)
     require_started_by_command(home, genesis)
@@ -218,7 +227,7 @@ async def _fit(
                 if signals is not None:
                     signals.watch(None)
                 with user_code_errors(), _handed_over(plain):
-                    node = build_node(home, log, ask=ask, task=task, on_step=on_step, placed=placed)
+                    node = build_node(home, log, ask=ask, task=task, on_step=on_step, placed=placed, compare=compares)
                 genesis = load_genesis(home, config)  # now: the owner may copy the next one while the node runs
                 trainer = node.worker.trainer
                 assert isinstance(trainer, Trainer)
@@ -259,6 +268,8 @@ async def _fit(
             logging.getLogger("p2pnode").warning("%s: %s", config.name, finding)
     if result is not None:
         result.require_success()
+    if compares:  # The code after the training must not run a second time.
+        raise SystemExit(EXIT_GOOD)
     end_script_if_left_out()
     end_script_if_repeated(has_trained=has_trained)
     return Fitted(

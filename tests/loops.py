@@ -2,14 +2,18 @@
 
 import copy
 import json
+import os
 import threading
 from concurrent.futures import Future
+from contextlib import contextmanager
 from dataclasses import asdict
+from unittest.mock import patch
 
 import torch
 from torch import nn
 
 import p2pnode
+from p2pnode.loop.environment import of_own_run
 from p2pnode.monitoring.log import read_log
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.frozen_base import frozen_base
@@ -102,6 +106,13 @@ def started(job, *arguments, **options):
 
     threading.Thread(target=run, daemon=True).start()
     return future
+
+
+@contextmanager
+def own_run(home, kind):
+    """Gives this process the variables with which `--compare` starts a script."""
+    with of_own_run(home.path, kind) as variables, patch.dict(os.environ, variables):
+        yield
 
 
 def results(futures):

@@ -24,6 +24,7 @@ from p2pnode.integrations.options import BestModelOption, Run
 from p2pnode.loop.entry_points import LIGHTNING
 from p2pnode.loop.environment import OWN_MODEL
 from p2pnode.loop.weights.live_model import OTHER_SHARDS
+from p2pnode.node.final_weights.own_runs import not_trained
 from p2pnode.system.start_directory import located
 
 
@@ -84,6 +85,11 @@ class P2PNodeCallback(Callback):
         self._counted = self._steps_left = 0
         self._run = Run([], None, options)
 
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if os.environ.get(OWN_MODEL):  # Its checkpoints would replace those of the joint training.
+            for each in _kinds(trainer, "ModelCheckpoint"):
+                each.save_top_k, each.save_last, each.save_on_exception = 0, False, False
+
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         rules.refuse({type(each).__name__: why for kind, why in _REFUSED.items() for each in _kinds(trainer, kind)})
         data = getattr(trainer.train_dataloader, "dataset", None)
@@ -98,9 +104,6 @@ class P2PNodeCallback(Callback):
         }
         if _kinds(trainer, "BaseFinetuning"):
             known["unfreeze"] = True
-        if os.environ.get(OWN_MODEL):  # Its checkpoints would replace those of the joint training.
-            for each in _kinds(trainer, "ModelCheckpoint"):
-                each.save_top_k, each.save_last = 0, False
         judges = _kinds(trainer, "ModelCheckpoint|EarlyStopping")
         criteria = [_criterion(trainer, each) for each in judges if each.monitor not in (None, "step", "epoch")]
         self._run = run = Run(
@@ -157,6 +160,11 @@ class P2PNodeCallback(Callback):
         self._leave(None)
         late = [each for each in self._keepers(trainer) if each._last_global_step_saved < trainer.global_step]
         self._run.compare({_criterion(trainer, each).option: rules.UNSAVED for each in late})
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """An own model's training ends the script. A trainer that has resumed at its end would let the script go on."""
+        if os.environ.get(OWN_MODEL):
+            raise not_trained()
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._leave(type(exception))

@@ -18,7 +18,7 @@ import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.loop.entry_points import EntryPoint
-from p2pnode.loop.environment import TENSORBOARD
+from p2pnode.loop.environment import OWN_MODEL, TENSORBOARD, is_alone
 from p2pnode.loop.stopping_options import StoppingOptions
 
 # `refuse` raises copies of these errors, and begins the text of each with the name of the option.
@@ -188,6 +188,8 @@ class Run:
 
     def compare(self, options: Mapping[str, Finding | bool | None] | None = None) -> None:
         """Name the criteria that the network does not follow, and those of these options that have a reason."""
+        if is_alone() or OWN_MODEL in os.environ:  # There is no network.
+            return
         for option, reason in (
             {criterion.option: self._unmet(criterion) for criterion in self._criteria} | dict(options or {})
         ).items():

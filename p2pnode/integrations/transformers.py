@@ -77,6 +77,8 @@ class P2PNodeCallback(TrainerCallback):
             }
         )
         _training.get(self._home, self).close()
+        if os.environ.get(OWN_MODEL):  # Under the strategy "best", the trainer saves without asking its callbacks.
+            args.save_strategy = "no"
         data, trainer = getattr(given["train_dataloader"], "dataset", None), _running_trainer()
         known: dict[str, Any] = {"steps": max(0, state.max_steps - state.global_step) or None, "samples": _length(data)}
         others = trainer.callback_handler.callbacks if trainer else []

@@ -4,16 +4,19 @@ import math
 import sys
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from pathlib import Path
 
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
+from p2pnode.loop import environment, hooks
 from p2pnode.loop.background.reports import with_report
 from p2pnode.loop.site import Backend, Position, State
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.node.final_weights.own_models import add_to_result, save_own, tested_by_script
+from p2pnode.node.final_weights.own_runs import not_trained
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.task_setup import load_start
@@ -24,6 +27,7 @@ from p2pnode.sitedata.loop_data import LoopData
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.storage.homes.kept_models import checked_run
+from p2pnode.system.files import is_file
 from p2pnode.system.memory import peak_bytes
 from p2pnode.training.parameters import weights
 
@@ -99,7 +103,7 @@ class OwnRun(Alone):
     takes a quarter of the steps. The code after the training never runs, so it cannot replace the joint results.
 
     Raises:
-        ConfigError: The script has no `evaluate`, or goes on from a checkpoint.
+        ConfigError: The script has no `evaluate`, goes on from a checkpoint, or would replace one by `torch.save`.
     """
 
     def __init__(
@@ -110,9 +114,9 @@ class OwnRun(Alone):
         local_steps = config.local_steps or self._genesis.resolved_recipe.local_steps
         super().__init__(steps or self._genesis.training.steps * local_steps, None, local_steps)
         self._end = self._steps if kind == "alone" else steps_at_home(self._steps, compares=True)
-        self._tail = TailMean(self._end)
+        self._tail, self._saved, self._held = TailMean(self._end), set[Path](), ExitStack()
         if restored_steps:
-            raise _resumes()
+            raise not_trained()
 
     def start(self, evaluate: Evaluate | None) -> Position:
         if evaluate is None:
@@ -120,7 +124,21 @@ class OwnRun(Alone):
         load_start(self._home, self._genesis, self._model.module, self._model.personal)
         if self._kind == "tuned":
             self._load_joint()
+        self._held.enter_context(hooks.before_saving(self._require_new))
         return super().start(evaluate)._replace(written=True)
+
+    def stop(self) -> None:
+        self._held.close()
+
+    def _require_new(self, file: Path) -> None:
+        """Refuses to replace a file that this run has not saved itself, since it may hold the joint model."""
+        if is_file(file) and file not in self._saved:
+            raise ConfigError(
+                f"compare: the script would replace {file} by this site's own model",
+                remedy=f"save below {environment.HOME}, or not while the variable {environment.OWN_MODEL} is set",
+                code="compare.script-overwrites",
+            )
+        self._saved.add(file)
 
     def scaler(self) -> Scaler | None:
         return scaler_of(self._home, self._genesis)
@@ -134,14 +152,15 @@ class OwnRun(Alone):
         if trains and self._taken < self._end:
             return self._position(State.TRAINS)
         if not self._taken:
-            raise _resumes()
+            raise not_trained()
         if self._tail.mean is not None:
             self._model.write(self._tail.mean)
         with self._home.lock():
-            own = self._score()
+            if (own := self._score()) is None:
+                raise _unscored(self._model)
             digest = save_own(self._home, self._genesis, self._kind, self._model.module, self.scaler())
             self._load_joint()  # It is scored again, since the script's data may have changed since the run.
-            if own is None or (joint := self._score()) is None:
+            if (joint := self._score()) is None:
                 raise _unscored(self._model)
             of_joint, of_own = tested_by_script(joint, own)
             add_to_result(self._home, self._kind, of_joint, Candidate(of_own, self._taken, digest))
@@ -159,12 +178,4 @@ def _say(text: str) -> None:
 def _unscored(model: LiveModel) -> ConfigError:
     return ConfigError(
         "compare: the script has no score of its model", remedy=model.entry.score, code="compare.no-test-data"
-    )
-
-
-def _resumes() -> ConfigError:
-    return ConfigError(
-        "compare: the script goes on from the checkpoint of another run, or takes no step",
-        remedy="let it use another folder of checkpoints if the variable P2PNODE_OWN_MODEL is set",
-        code="compare.script-resumes",
     )

@@ -4,7 +4,10 @@ This module loads nothing but the standard library.
 """
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from p2pnode.config.site.threads import THREADS, script_threads
 
@@ -49,7 +52,7 @@ ALONE = "P2PNODE_ALONE"
 """If the user sets this variable to 1, the script trains without a network, and needs no home."""
 
 OWN_MODEL = "P2PNODE_OWN_MODEL"
-"""This variable holds `alone` or `tuned` while `--compare` starts a script again to train that model."""
+"""This variable holds `alone` or `tuned` while `--compare` starts a script again; see `of_own_run`."""
 
 PROBE = "P2PNODE_PROBE"
 """This variable makes `attach` describe the script instead of starting a node. It holds a number of optimizer steps.
@@ -72,7 +75,9 @@ def home_of_script(named: str | Path | None) -> str | Path | None:
 
     A probe, a testnet and a comparison choose it themselves, and must not touch another home that the script names.
     """
-    if os.environ.keys() & {PROBE, TESTNET, OWN_MODEL}:
+    if OWN_MODEL in os.environ:
+        return Path(os.environ[HOME]).parents[1]
+    if os.environ.keys() & {PROBE, TESTNET}:
         return os.environ[HOME]
     return None if is_alone() else named or os.environ.get(HOME)
 
@@ -80,6 +85,18 @@ def home_of_script(named: str | Path | None) -> str | Path | None:
 def is_alone() -> bool:
     """Returns whether the user has asked for a run without a network, and no command has asked for another."""
     return os.environ.get(ALONE) == "1" and not os.environ.keys() & {PROBE, TESTNET, OWN_MODEL}
+
+
+@contextmanager
+def of_own_run(home: Path, kind: str) -> Iterator[dict[str, str]]:
+    """Gives the environment variables with which a script trains this own model for this home.
+
+    Scripts keep their checkpoints below `HOME`, and must neither replace nor resume those of the joint training. So
+    that variable names an empty folder, which is deleted afterwards. It has the home's name, and lies two levels below.
+    """
+    with TemporaryDirectory(prefix=f"{kind}-", dir=home.absolute(), ignore_cleanup_errors=True) as scratch:
+        (folder := Path(scratch, home.resolve().name)).mkdir()
+        yield {HOME: str(folder), OWN_MODEL: kind}
 
 
 def of_shared_machine(nodes: int) -> dict[str, str]:

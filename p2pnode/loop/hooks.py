@@ -11,6 +11,7 @@
 | parameters, for some steps of another optimizer | hook after a gradient | noticing that they train outside the model |
 | `GradScaler.step` | replaced method | counting the steps that it skips, and finding the scaler |
 | `AveragedModel.update_parameters` | replaced method | averaging the common model |
+| `torch.save`, while `--compare` trains an own model | replaced function | keeping the joint training's checkpoints |
 
 With `show_common=False`, the hooks for validation exist only inside `common_model()`. They do nothing in
 replicas, and `guesses/validation.py` says what they do in which thread. Each function that installs a hook is a context
@@ -22,6 +23,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -220,3 +222,21 @@ def _left_out_of_copies(hooks: Any, key: int, *, scripted: bool) -> Iterator[Non
         yield
     finally:
         vars(hooks).clear()
+
+
+@contextmanager
+def before_saving(check: Callable[[Path], None]) -> Iterator[None]:
+    """Calls `check` with the absolute path of each file that `torch.save` is about to write by its name."""
+    plain = torch.save
+
+    @wraps(plain)
+    def save(obj: object, f: Any, *arguments: Any, **options: Any) -> None:  # noqa: ANN401
+        if isinstance(f, str | Path):
+            check(Path(f).resolve())
+        plain(obj, f, *arguments, **options)
+
+    torch.save = save
+    try:
+        yield
+    finally:
+        torch.save = plain

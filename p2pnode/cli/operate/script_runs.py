@@ -29,7 +29,6 @@ from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.script import record_script
 from p2pnode.node.endings.states import BY_SIGNAL, STOP_SIGNALS
 from p2pnode.node.final_weights.own_runs import choice_in, next_step, own_runs_due
-from p2pnode.outputs.comparison import ModelKind
 from p2pnode.storage.homes.run_sets import RunSequence, stating_its_set
 from p2pnode.system import forced_exit, interrupts
 from p2pnode.system.user_text import quoted
@@ -37,7 +36,7 @@ from p2pnode.system.user_text import quoted
 _KILL_AFTER_S = forced_exit.GRACE_S + forced_exit.HUNG_S
 """A node ends its process sooner after SIGTERM. But a script may ignore the signal before or after its training."""
 
-_OWN_FILES = "Files that the script saves while it trains are of this model; {} tells it so"
+_OWN_FILES = f"Files that the script saves while it trains are of this model; {environment.LEFT_OUT} tells it so"
 
 _WITH_A_SCRIPT = {"attack", "accomplices", "admin", "stay", "tensorboard", "compare"}
 """The options of `run` that reach a script's node."""
@@ -102,13 +101,13 @@ class _Script:
         if self._process is not None and number != signal.SIGINT:
             _kill_later(self._process)
 
-    def run(self, left_out: str, *, has_ended_well: bool = False, own_model: ModelKind | None = None) -> int:
+    def run(self, left_out: str, *, has_ended_well: bool = False, own_run: Mapping[str, str] | None = None) -> int:
         """Runs the script for the home's present run, and returns its exit code as a shell would."""
         variables = {
             **self._variables,
             environment.LEFT_OUT: left_out,
             environment.ENDED_WELL: "1" if has_ended_well else "",
-            **({} if own_model is None else {environment.OWN_MODEL: own_model}),
+            **(own_run or {}),
         }
         try:
             self._process = subprocess.Popen(self._command, cwd=self._folder, env=os.environ | variables)
@@ -218,12 +217,14 @@ def _compare(home: Home, script: _Script) -> int | None:
     """Starts the script for each own model that the home lacks. Returns the exit code, or None if it lacks none."""
     code = None
     for kind in own_runs_due(home):
-        if code or script.stopped:
+        if script.stopped:
             break
         doing = "alone" if kind == "alone" else "the joint model on at home"
-        print_status("[bold]trains[/]", f"{doing}. {_OWN_FILES.format(environment.OWN_MODEL)}")
-        with home.for_script().lock():
-            code = script.run("", own_model=kind)
+        print_status("[bold]trains[/]", f"{doing}, with an empty folder as {environment.HOME}")
+        with home.for_script().lock(), environment.of_own_run(home.path, kind) as variables:
+            code = script.run("", own_run=variables)
+        if code or script.stopped:
+            break
     return code
 
 
@@ -274,9 +275,7 @@ def _announce(genesis: Genesis) -> str:
     left_out = genesis.left_out_name or ""
     if (index := genesis.left_out_index) is not None:
         place, sites = index + 1, len(genesis.members)
-        print_status(
-            "[bold]leaves out[/]", f"{left_out}, site {place} of {sites}. {_OWN_FILES.format(environment.LEFT_OUT)}"
-        )
+        print_status("[bold]leaves out[/]", f"{left_out}, site {place} of {sites}. {_OWN_FILES}")
     return left_out
 
 

@@ -1,6 +1,7 @@
 """Finds the own models of a finished run, and says which it still lacks. It does not import torch."""
 
 import shlex
+from collections.abc import Iterator
 from pathlib import Path
 
 from p2pnode.config.site.home import Home, RunHome
@@ -31,9 +32,28 @@ def _digests(files: Home) -> dict[str, str | None]:
     return {one["model"]: one["digest"] for one in choice["models"]} if (choice := choice_in(files)) else {}
 
 
-def own_runs_due(home: Home) -> tuple[ModelKind, ...]:
-    """Returns the own models that a script has yet to train for the home's finished run."""
-    return OWN_KINDS if about(home.result) and "alone" not in _digests(home) else ()
+def lacks_comparison(home: Home) -> bool:
+    """Returns whether the home's run has a result, and the site has not trained alone for it."""
+    return bool(about(home.result)) and "alone" not in _digests(home)
+
+
+def own_runs_due(home: Home) -> Iterator[ModelKind]:
+    """Yields each own model for which the caller must start the script. One that calls `fit` trains both at once.
+
+    Raises:
+        ConfigError: The caller has started the script for both, and the result still lacks the comparison.
+    """
+    yield from (kind for kind in OWN_KINDS if lacks_comparison(home))
+    if lacks_comparison(home):
+        raise not_trained()
+
+
+def not_trained() -> ConfigError:
+    return ConfigError(
+        "compare: the script goes on from the checkpoint of another run, or takes no step",
+        remedy="keep its checkpoints below P2PNODE_HOME, or ignore them while the variable P2PNODE_OWN_MODEL is set",
+        code="compare.script-resumes",
+    )
 
 
 def with_own_model(files: Home, kind: str) -> RunHome:

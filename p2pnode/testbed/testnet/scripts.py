@@ -82,17 +82,17 @@ async def compare_scripts(
 
     async def train(index: int, node: NodeView) -> int:
         for kind in own_runs_due(node.home):
-            variables = os.environ | _variables(node.home.path, index, genesis, devices) | {environment.OWN_MODEL: kind}
-            with node.home.output.open("ab") as output:
+            with node.home.output.open("ab") as output, environment.of_own_run(node.home.path, kind) as own:
+                variables = os.environ | _variables(node.home.path, index, genesis, devices) | own
                 script = await asyncio.create_subprocess_exec(
                     *command, env=variables, stdin=subprocess.DEVNULL, stdout=output, stderr=output
                 )
-            try:
-                if code := await script.wait():
-                    return code
-            finally:
-                with suppress(ProcessLookupError):
-                    script.terminate()
+                try:
+                    if code := await script.wait():
+                        return code
+                finally:
+                    with suppress(ProcessLookupError):
+                        script.terminate()
         node.read_result()
         return 0
 
@@ -100,7 +100,8 @@ async def compare_scripts(
     for (_, node), code in zip(honest, await asyncio.gather(*starmap(train, honest)), strict=True):
         if code:
             raise P2PNodeError(
-                f"--compare: the script of {node.name} has failed without the network",
+                f"--compare: the script of {node.name} has failed without the network, and with an empty folder as "
+                f"{environment.HOME}",
                 remedy=f"see {node.home.output}",
                 code="compare.script-failed",
             )

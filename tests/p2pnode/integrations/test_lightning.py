@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
-from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
+from tests.loops import EXACT, a_model, codes_of, homes_for, own_run, vector, warnings_of
 from tests.raising import raises
 
 pytestmark = pytest.mark.long
@@ -339,3 +339,42 @@ def test_resumed_trainer_takes_its_remaining_steps_in_the_remaining_rounds(
     assert [rounds.count(t) for t in range(3)] == expected
     assert options or not {"attach.too-few-rounds", "attach.optimizer-not-resumed"} & set(codes_of(home))
     assert not any("plan as many" in warning for warning in warnings_of(home))
+
+
+@pytest.mark.nightly
+@pytest.mark.filterwarnings("ignore")
+def test_own_model_neither_replaces_nor_resumes_the_checkpoints_of_the_joint_training(tmp_path):
+    import lightning
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    from p2pnode.integrations.lightning import P2PNodeCallback
+
+    class Validated(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layers = a_model()
+
+        def training_step(self, x):
+            return self.layers(x).square().mean()
+
+        def validation_step(self, x):
+            self.log("val_loss", self.training_step(x))
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters())
+
+    def fit(resumed=None):
+        keeper = ModelCheckpoint(out, monitor="val_loss", save_last=True, save_on_exception=True)
+        quiet = {"logger": False, "enable_progress_bar": False, "accelerator": "cpu"}
+        trainer = lightning.Trainer(callbacks=[P2PNodeCallback(home.path), keeper], max_epochs=3, **quiet)
+        trainer.fit(copy.deepcopy(first), DataLoader(x, 10), DataLoader(x, 10), ckpt_path=resumed)
+
+    first, x, out = Validated(), torch.randn(40, 4), tmp_path / "out"
+    [home] = homes_for(first, tmp_path / "net")
+    fit()
+    joint = {file: file.read_bytes() for file in out.iterdir()}
+    with own_run(home, "alone"), raises("compare.script-resumes"):
+        fit(out / "last.ckpt")
+    with own_run(home, "alone"), pytest.raises(SystemExit, match="0"):
+        fit()
+    assert {file: file.read_bytes() for file in out.iterdir()} == joint

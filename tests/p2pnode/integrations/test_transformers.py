@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
+from tests.loops import EXACT, a_model, codes_of, homes_for, own_run, vector, warnings_of
 from tests.raising import raises
 
 pytestmark = pytest.mark.long
@@ -216,3 +216,36 @@ def test_resumed_trainer_takes_its_remaining_steps_in_the_remaining_rounds(tmp_p
     rounds.clear()
     assert Trainer(model, arguments, None, data, callbacks=[callback]).train(True).global_step == 10
     assert rounds == [1, 1, 1, 1, 2, 2]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("strategy", ["epoch", "best"])
+def test_own_model_leaves_the_checkpoints_of_the_joint_training(tmp_path, capsys, strategy):
+    from transformers import Trainer, TrainingArguments
+
+    from p2pnode.integrations.transformers import P2PNodeCallback
+
+    class Regression(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layers = a_model()
+
+        def forward(self, x, labels):
+            return {"loss": (self.layers(x) - labels).square().mean()}
+
+    def train():
+        options = {"eval_strategy": "epoch", "save_strategy": strategy, "metric_for_best_model": "loss"}
+        arguments = TrainingArguments(tmp_path / "out", learning_rate=0.01, use_cpu=True, **options)
+        Trainer(copy.deepcopy(first), arguments, None, data, data, callbacks=[P2PNodeCallback(home.path)]).train()
+
+    def checkpoints():
+        return {file: file.read_bytes() for file in (tmp_path / "out").glob("*/*")}
+
+    first, data = Regression(), [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.randn(32, 4)]
+    [home] = homes_for(first, tmp_path / "net")
+    train()
+    joint, _ = checkpoints(), capsys.readouterr()
+    with own_run(home, "alone"), pytest.raises(SystemExit, match="0"):
+        train()
+    assert checkpoints() == joint != {}
+    assert "the network" not in capsys.readouterr().err

@@ -1,6 +1,7 @@
 """A script without a network, and the site's own models."""
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -13,9 +14,11 @@ from typer.testing import CliRunner
 
 import p2pnode
 from p2pnode.cli import app
+from p2pnode.config.site.home import Home
 from p2pnode.loop import environment
-from tests.loopback import PATIENCE_S
-from tests.loops import EXACT, Loop, a_model, homes_for, results, started
+from p2pnode.node.final_weights.own_runs import own_runs_due
+from tests.loopback import PATIENCE_S, found_network
+from tests.loops import EXACT, Loop, a_model, homes_for, own_run, results, started
 from tests.raising import raises
 
 pytestmark = pytest.mark.long
@@ -26,7 +29,7 @@ def classifier():
     return nn.Linear(4, 2)
 
 
-def train(home, *, flipped=False, steps=None):
+def train(home, *, flipped=False, steps=None, after_step=lambda model: None):
     """One site that tells the sign of a number. With `flipped`, it contradicts its peers."""
     model, x = classifier(), torch.randn(400, 4, generator=torch.Generator().manual_seed(1))
     y, optimizer = ((x[:, 0] > 0) ^ flipped).long(), torch.optim.SGD(model.parameters(), 0.5)
@@ -41,6 +44,7 @@ def train(home, *, flipped=False, steps=None):
             optimizer.zero_grad()
             nn.functional.cross_entropy(model(x[:200]), y[:200]).backward()
             optimizer.step()
+            after_step(model)
     return model, network
 
 
@@ -73,10 +77,8 @@ def test_site_that_contradicts_its_peers_is_told_so_and_wins_its_model_back(tmp_
     assert [stored(one)["choice"]["take"] for one in homes] == ["tuned", "joint", "joint"]
     assert "better at home" in [one["kind"] for one in stored(home)["verdicts"]]
 
-    monkeypatch.setenv(environment.HOME, str(home.path))
     for kind in ("tuned", "alone"):
-        monkeypatch.setenv(environment.OWN_MODEL, kind)
-        with pytest.raises(SystemExit, match="0"):
+        with own_run(home, kind), pytest.raises(SystemExit, match="0"):
             train("another home", flipped=True)
     choice, codes = stored(home)["choice"], [one["code"] for one in stored(home)["findings"]]
     assert [(one["model"], one["steps"]) for one in choice["models"]] == [("alone", 32), ("joint", None), ("tuned", 8)]
@@ -84,7 +86,6 @@ def test_site_that_contradicts_its_peers_is_told_so_and_wins_its_model_back(tmp_
     assert "verdict.worse-than-alone" in codes
     assert "verdict.better-at-home" not in codes
 
-    monkeypatch.delenv(environment.OWN_MODEL)
     monkeypatch.setenv(environment.ALONE, "1")
     out = tmp_path / "model.safetensors"
     assert run("export", home.path, out).exit_code == 0
@@ -100,13 +101,46 @@ def test_site_that_contradicts_its_peers_is_told_so_and_wins_its_model_back(tmp_
     assert choice["summary"] in home.report.read_text()
 
 
-def test_own_model_needs_a_score(tmp_path, monkeypatch):
+@pytest.mark.parametrize("evaluate", [None, lambda _: None])
+def test_own_model_needs_a_score_and_leaves_the_earlier_one_without_it(tmp_path, evaluate):
     [home] = homes_for(model := a_model(), tmp_path)
-    Loop(model).run(home)
+    Loop(model).run(home, evaluate=lambda _: {"loss": 1})
+    tuned = home.tuned.read_bytes()
+    with own_run(home, "tuned"), raises("compare.no-test-data"):
+        Loop(model).run(home, evaluate=evaluate)
+    assert home.tuned.read_bytes() == tuned
+
+
+def test_own_model_replaces_no_checkpoint_of_the_joint_training(tmp_path, monkeypatch):
+    def in_home(model):
+        torch.save(model.state_dict(), Path(os.environ[environment.HOME], "best.pt"))
+
+    def elsewhere(model):
+        torch.save(model.state_dict(), tmp_path / "best.pt")
+
+    [home], save = homes_for(classifier(), tmp_path / "net"), torch.save
     monkeypatch.setenv(environment.HOME, str(home.path))
-    monkeypatch.setenv(environment.OWN_MODEL, "alone")
-    with raises("compare.no-test-data"):
-        Loop(model).run(home)
+    train(None, after_step=lambda model: (in_home(model), elsewhere(model)))
+    joint = {file: file.read_bytes() for file in tmp_path.rglob("best.pt")}
+    with own_run(home, "alone"), raises("compare.script-overwrites"):
+        train(None, after_step=elsewhere)
+    with own_run(home, "alone"), pytest.raises(SystemExit, match="0"):
+        train(None, after_step=in_home)
+    assert {file: file.read_bytes() for file in tmp_path.rglob("best.pt")} == joint
+    assert torch.save is save
+
+
+def test_comparison_fails_if_the_script_has_trained_nothing(tmp_path):
+    [home] = homes_for(classifier(), tmp_path)
+    train(home.path)
+    with raises("compare.script-resumes"):
+        list(own_runs_due(home))
+
+
+def test_training_loss_after_the_last_step_is_no_check_of_the_model(tmp_path):
+    [home] = homes_for(model := a_model(), tmp_path)
+    Loop(model).run(home).report(train_loss=0.1)
+    assert ([one["kind"] for one in stored(home)["verdicts"]], stored(home)["metrics"]) == (["not checked"], {})
 
 
 def test_run_compares_once_and_never_repeats_the_end_of_the_script(tmp_path):
@@ -132,3 +166,44 @@ def test_fit_tunes_a_copy_by_default_and_trains_alone_on_request(tmp_path):
         assert models["joint"]["score"] == pytest.approx(stored(home)["accuracy"])
         assert load_file(home.model)["weight"].equal(model.weight)
         assert not load_file(home.tuned)["weight"].equal(model.weight)
+
+
+def test_script_with_fit_compares_in_one_start_and_never_joins_when_it_should_be_alone(tmp_path, monkeypatch):
+    def fit(folder):
+        p2pnode.fit(classifier(), train_set, nn.functional.cross_entropy, folder, test=test_set)
+
+    [home], starts = homes_for(classifier(), tmp_path), 0
+    train_set, test_set = ((part, (part[:, 0] > 0).long()) for part in torch.randn(400, 4).split(200))
+    with monkeypatch.context() as patch, raises("fit.not-alone"):
+        patch.setenv(environment.ALONE, "1")
+        fit(home.path)
+    fit(home.path)
+    for kind in own_runs_due(home):
+        starts += 1
+        with own_run(home, kind), pytest.raises(SystemExit, match="0"):
+            fit(os.environ[environment.HOME])
+    assert (starts, [one["model"] for one in stored(home)["choice"]["models"]]) == (1, ["alone", "joint", "tuned"])
+
+
+@pytest.mark.nightly
+def test_own_models_of_a_private_table_have_their_true_steps_and_do_not_pass_as_private(tmp_path, forks):
+    for name in "ab":
+        rows = (f"{x:.3f},{int(x + noise > 0)}" for x, noise in torch.randn(300, 2).tolist())
+        (tmp_path / f"{name}.csv").write_text("\n".join(["x,y", *rows]))
+    with forks.within(tmp_path) as start:
+        tables = "--table", "a.csv", "--table", "b.csv", "--target", "y"
+        start("testnet", *tables, "--f", 0, "--privacy", 8, "--steps", 4, "--out", "net").ends()
+    home = Home(tmp_path / "net" / "node0")
+    steps = {one["model"]: one["steps"] for one in stored(home)["choice"]["models"]}
+    assert steps["alone"] == pytest.approx(4 * steps["tuned"], rel=0.1)
+    assert run("report", home.path).exit_code == 0
+    assert "The privacy budget covers neither" in home.report.read_text()
+
+
+@pytest.mark.nightly
+def test_finished_task_compares_before_it_stays(tmp_path, forks):
+    _, [home] = found_network(tmp_path / "net", 1, steps=2)
+    with forks.within(tmp_path) as start:
+        start("run", home.path).ends()
+        start("run", home.path, "--stay", "--compare").wait_for("node stays")
+    assert "alone" in [one["model"] for one in stored(home)["choice"]["models"]]
