@@ -2,14 +2,17 @@
 
 import shlex
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from p2pnode.config.site.home import Home, RunHome
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.node.task_code import needs_code
 from p2pnode.outputs.comparison import ChoiceJson, ModelKind
 from p2pnode.storage.homes.kept_models import with_model
 from p2pnode.storage.homes.model_record import Model
-from p2pnode.storage.homes.run_files import about
+from p2pnode.storage.homes.run_files import about, genesis_in
 from p2pnode.system.user_text import quoted
 
 OWN = "own_model"
@@ -65,7 +68,7 @@ def with_own_model(files: Home, kind: str) -> RunHome:
     if (digest := _digests(files).get(kind)) is None:
         raise ConfigError(
             f"--kept {kind}: the result of this run has no such model",
-            remedy=f"let `p2pnode run {quoted(files.path)} --compare` train it, while this is the home's present run",
+            remedy=f"let `{_compare_command(Home(files.path))}` train it, while this is the home's present run",
             code="kept.unknown",
         )
     return with_model(files, own_file(files, kind), Model(digest=digest))
@@ -77,9 +80,18 @@ def export_command(home: str, choice: ChoiceJson) -> str:
     return shlex.join(["p2pnode", "export", home, f"{choice['take']}.safetensors", *kept])
 
 
+def _compare_command(home: Home) -> str:
+    """Returns the command that trains alone. A home does not know the program that has called `fit`."""
+    lacks_code = False
+    with suppress(ConfigError):  # A finished run must not fail because its owner is editing the settings.
+        genesis, config = genesis_in(home.genesis), NodeConfig.load(home.config)
+        lacks_code = genesis is not None and not config.script and needs_code(genesis, config)
+    return f"p2pnode run {quoted(home.path)} --compare" + " -- python SCRIPT" * lacks_code
+
+
 def next_step(home: Home, choice: ChoiceJson) -> str:
     """Returns the words with the command that writes the advised model, and with the one that trains alone."""
     words = f"`{export_command(str(home.path), choice)}` writes it"
     if all(one["model"] != "alone" for one in choice["models"]):
-        words += f", and `p2pnode run {quoted(home.path)} --compare` trains alone"
+        words += f", and `{_compare_command(home)}` trains alone"
     return words

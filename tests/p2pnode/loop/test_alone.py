@@ -178,6 +178,7 @@ def test_script_with_fit_compares_in_one_start_and_never_joins_when_it_should_be
         patch.setenv(environment.ALONE, "1")
         fit(home.path)
     fit(home.path)
+    assert "--compare -- python SCRIPT` trains alone" in home.log.read_text()
     for kind in own_runs_due(home):
         starts += 1
         with own_run(home, kind), pytest.raises(SystemExit, match="0"):
