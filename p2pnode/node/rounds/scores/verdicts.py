@@ -30,7 +30,7 @@ _STEADY_SCORES = 3
 _OVERCONFIDENCE_MAX = 3
 """Overconfidence raises a loss at most by this factor, and about with the square root of the training's length."""
 
-_SAME_ACCURACY, OTHER_ACCURACY = 0.02, 0.1
+_SAME_ACCURACY, _OTHER_ACCURACY = 0.02, 0.1
 """Beyond the first difference, a much higher loss is no overconfidence. From the second on, any higher loss counts."""
 
 _QUOTED_MAX = 8
@@ -295,7 +295,7 @@ def _have_no_loss(initial: Score, exported: Score) -> bool:
     return math.isnan(initial.loss) and math.isnan(exported.loss)
 
 
-def accuracy_lost(score: Score, other: Score) -> float:
+def _accuracy_lost(score: Score, other: Score) -> float:
     """NaN if either has none. It may be stated in per cent."""
     one, two = (each.metrics.get("accuracy", math.nan) for each in (score, other))
     return (two - one) / (100 if max(one, two) > 1 else 1)
@@ -321,13 +321,13 @@ def _has_no_lower_loss(score: Score, initial: Score) -> bool:
 
 
 def _is_no_better(score: Score, initial: Score) -> bool:
-    return _has_no_lower_loss(score, initial) and not accuracy_lost(score, initial) < -OTHER_ACCURACY
+    return _has_no_lower_loss(score, initial) and not _accuracy_lost(score, initial) < -_OTHER_ACCURACY
 
 
 def is_much_worse(score: Score, other: Score, initial: Score | None) -> bool:
     """Whether the difference is too large for chance, and matters beside the gain since the `initial` model."""
     gain = 0.0 if initial is None else initial.loss - other.loss
-    if accuracy_lost(score, other) > OTHER_ACCURACY * _noise(score) and score.loss > other.loss:
+    if _accuracy_lost(score, other) > _OTHER_ACCURACY * _noise(score) and score.loss > other.loss:
         return True
     small = math.isfinite(gain) and score.loss - other.loss < _OF_THE_GAIN * gain
     return _is_much_higher(score, other.loss) and not small
@@ -354,7 +354,7 @@ def has_suffered(score: Score, step: int, scores: Mapping[int, Score], best: int
     trained, lowest = {at: one.loss for at, one in scores.items() if at and one.is_valid}, scores[best]
     leapt = _has_leapt(score, step, trained)
     if is_much_worse(score, lowest, scores.get(0)):
-        return leapt or accuracy_lost(score, lowest) > _SAME_ACCURACY * _noise(score)
+        return leapt or _accuracy_lost(score, lowest) > _SAME_ACCURACY * _noise(score)
     steady = sum(abs(change(loss, lowest.loss)) <= _MUCH / 2 for loss in trained.values()) >= _STEADY_SCORES
     return steady and leapt and _is_much_higher(score, lowest.loss)
 

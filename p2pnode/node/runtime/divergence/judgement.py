@@ -3,6 +3,7 @@
 The weights alone cannot tell a learning rate that is too high from the start from targets in a large unit. A score can.
 Nor can they tell a ruinous leap from a large effect that is learned late. So they fail a run only if the site's loss
 has not fallen, or if they are absurd. Peers' scores never count, since they may be false.
+No accuracy counts either: a dead model that predicts the commonest class may have a good one.
 """
 
 import math
@@ -10,7 +11,6 @@ from typing import NamedTuple
 
 from p2pnode.node.rounds.scores.claims import WORST, Score, change
 from p2pnode.node.rounds.scores.record import Record
-from p2pnode.node.rounds.scores.verdicts import OTHER_ACCURACY, accuracy_lost
 from p2pnode.node.runtime.divergence.growth import Growth, has_grown
 from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
 
@@ -42,9 +42,7 @@ def judge_divergence(growth: Growth, size: float, record: Record, score: Score |
     doubt = "this site lacks the loss of the initial or the final model, which would show whether that did harm"
     if initial is not None and score is not None:
         loss_change = change(score.loss, initial.loss) if math.isfinite(initial.loss) else 0
-        # A model that a leap has killed may predict the most frequent class, and so have a good accuracy.
-        is_dead = diverged and growth.has_leapt and loss_change >= _DOUBLED
-        if loss_change <= _LOWER or (_has_gained_accuracy(initial, score, record) and not is_dead):
+        if loss_change <= _LOWER:
             return None
         if math.isfinite(initial.loss):
             fails |= loss_change >= 0
@@ -57,10 +55,3 @@ def judge_divergence(growth: Growth, size: float, record: Record, score: Score |
     if fails:
         return Divergence(f"training diverged: {found}. Remedy: {AGAINST_DIVERGENCE}", fails=True)
     return Divergence(f"{found}, and {doubt}. Remedy: test the model on held-out data before you use it", fails=False)
-
-
-def _has_gained_accuracy(initial: Score, final: Score, record: Record) -> bool:
-    """A model whose loss is high only because it is too sure of itself keeps most of the accuracy that it gained."""
-    gains = [accuracy_lost(initial, entry.own) for entry in record.rounds.values() if entry.own]
-    needed = max([OTHER_ACCURACY, *(gain / 2 for gain in gains if math.isfinite(gain))])
-    return accuracy_lost(initial, final) > needed
