@@ -153,8 +153,11 @@ def of_own_scores(
         )
     elif newton:
         cause = "Remedy: compare the sites in the report's first table. If they have few rows, ignore some columns"
-    elif fell:
+    elif ruined:
         cause = f"Remedy: create the network with {shorter}, or let the learning rate fall towards the end"
+    elif fell:
+        may_serve = "if only its accuracy matters, it may still serve. Otherwise " * ("accuracy" in exported.metrics)
+        cause = f"Its loss has risen slowly, as by overfitting. Remedy: {may_serve}create the network with {shorter}"
     elif lags:
         in_script = "" if entry is None else f", with {entry.name}(…, data=features) and {entry.network}.scaler"
         cause = (
@@ -180,9 +183,8 @@ def of_own_scores(
             "worse than local", f"{found}, much worse than its local model with {figures_of(local)}. {cause}"
         )
     elif fell:
-        since = f"{unit} {step} with {figures_of(scores[step])}"
         yield ModelVerdict(
-            "higher loss", f"{found}. Its loss has slowly risen since {since}, as by overfitting. {cause}"
+            "higher loss", f"{found}, a much higher loss than {unit} {step} with {figures_of(scores[step])}. {cause}"
         )
     elif initial is not None and _has_no_lower_loss(exported, initial):
         yield ModelVerdict(

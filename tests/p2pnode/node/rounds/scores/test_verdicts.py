@@ -50,6 +50,14 @@ def test_bad_model_gets_its_remedy_and_a_good_one_nothing(curve, exported, local
     assert [(verdict.kind, cause in verdict.text) for verdict in found] == ([(kind, True)] if kind else [])
 
 
+@pytest.mark.parametrize(("accuracy", "keep_best"), product([{}, {"accuracy": 0.9}], [False, True]))
+def test_higher_loss_names_overfitting_only_for_the_last_model_and_accuracy_only_if_known(accuracy, keep_best):
+    record = Record({step: Entry(Score(loss, None, accuracy)) for step, loss in enumerate([2.3, 0.5, 0.6, 0.7])})
+    [found] = of_own_scores(record, Score(0.8, None, accuracy), keep_best=keep_best)
+    assert (found.kind, "overfitting" in found.text) == ("higher loss", not keep_best)
+    assert ("may still serve" in found.text) == (bool(accuracy) and not keep_best)
+
+
 def test_site_without_scores_hears_of_its_peers_but_one_liar_is_only_quoted():
     record = Record({step: Entry(None, dict.fromkeys("abc", Score(loss))) for step, loss in enumerate([2.3, 0.3])})
     good = dict.fromkeys("abc", Score(0.3))
