@@ -91,7 +91,7 @@ def measure_final(evaluate: Evaluate, module: nn.Module) -> Score | None:
     skips_padding = any(vars(layer).get("use_nested_tensor") for layer in nn.Module.modules(module))
     watch = AnswerWatch()
     score = measure(watched, module)
-    return None if score is None else replace(score, like_constant=watch.finding())
+    return score and replace(score, like_constant=watch.finding(), constant_loss=watch.constant_loss(score.loss))
 
 
 def score_of(found: object, source: str) -> Score:

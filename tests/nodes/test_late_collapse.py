@@ -21,7 +21,7 @@ pytestmark = pytest.mark.nightly
 
 ROUNDS, LOCAL_STEPS, ROWS = 30, 10, 4000
 
-SEEDS = [0, 2, 24, 26, 58, 84, 103]
+SEEDS = [0, 2, 24, 25, 26, 27, 58, 84, 103]
 """The first two collapse plainly. The others have a rare outcome, and lose little of their gain or their accuracy."""
 
 

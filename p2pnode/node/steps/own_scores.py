@@ -87,4 +87,4 @@ def own_verdicts(terms: Terms, record: Record, final: Score | None, like_constan
 
 
 def score_of(seen: Evaluation) -> Score:
-    return Score(seen.loss, seen.samples, dict(seen.metrics))
+    return Score(seen.loss, seen.samples, dict(seen.metrics), constant_loss=seen.constant_loss)

@@ -8,6 +8,7 @@ The labels come from the calls of torch's losses. With any other loss, only outp
 """
 
 import inspect
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -36,6 +37,9 @@ class, which is an AUC of about 0.56."""
 _ODDS = 0.05
 """Its odds must also be this share higher. A model whose weights have vanished may still rank the samples."""
 
+_SAME_LOSS = 0.01
+"""A reported loss is the cross-entropy that the watch has seen if they differ by at most this share."""
+
 _ROUNDING, _SCORED_ROUNDING = 1e-6, 1e-4
 """Outputs are the same up to this relative difference. Those that a loss gets may have passed more arithmetic."""
 
@@ -49,7 +53,7 @@ _SAMPLE_MAX, _TOTAL_MAX = 2**21, 2**26
 class AnswerWatch(TorchFunctionMode):
     """Inside this context, the arguments of torch's losses are summed up. The caller adds the model's outputs.
 
-    The watch never raises an exception, and the host waits for a GPU only in `finding`.
+    The watch never raises an exception, and the host waits for a GPU only for its results.
     """
 
     def __init__(self) -> None:
@@ -74,7 +78,7 @@ class AnswerWatch(TorchFunctionMode):
                 if self._first and given["input"].shape[1:].numel() == self._first[0].numel():
                     self._note_scored(function, given["input"])
                 for answers, labels, counted in _rows(function, given):
-                    self._sums.setdefault((function, labels.shape[1]), _Sums()).add(answers, labels, counted)
+                    self._sums.setdefault((function, labels.shape[1]), _Sums(function)).add(answers, labels, counted)
                     self._read += answers.numel()
                     if self._read >= _TOTAL_MAX:
                         break
@@ -112,10 +116,18 @@ class AnswerWatch(TorchFunctionMode):
             has_one_label = any(not sums.labels_vary for sums in self._sums.values())
             if self._outputs >= _ENOUGH and not self._varies and not has_one_label:
                 return "it gives the same output for every test sample"
-            found = [sums.finding(numbers=loss is functional.mse_loss) for (loss, _), sums in self._sums.items()]
+            found = [sums.finding() for sums in self._sums.values()]
             if found and all(found):
                 return found[0]
         return ""
+
+    def constant_loss(self, loss: float) -> float:
+        """Returns the best constant answer's loss if the model's `loss` is a plain cross-entropy, and otherwise NaN."""
+        with self._guarded():
+            for own, constant in (sums.cross_entropies() for sums in self._sums.values()):
+                if math.isclose(own, loss, rel_tol=_SAME_LOSS) and not self._has_failed:
+                    return constant
+        return math.nan
 
     @contextmanager
     def _guarded(self) -> Iterator[None]:
@@ -170,15 +182,16 @@ def _rows(loss: object, given: Mapping[str, Any]) -> Iterator[tuple[Tensor, Tens
 class _Sums:
     """Holds the first and second moments of each column. They are taken around the first row, against cancellation."""
 
-    def __init__(self) -> None:
+    def __init__(self, loss: object) -> None:
+        self._has_classes, self._has_numbers = loss in _CLASSES, loss is functional.mse_loss
         self._origin: tuple[Tensor, Tensor] | None = None
 
     def add(self, answers: Tensor, labels: Tensor, counted: Tensor) -> None:
         if self._origin is None:
             self._origin = answers[0].clone(), labels[0].clone()
-            self._rows, self._totals = counted.new_zeros(()), counted.new_zeros(7, labels.shape[1])
+            self._rows, self._totals = counted.new_zeros(()), counted.new_zeros(8, labels.shape[1])
         x, y = answers - self._origin[0], labels - self._origin[1]
-        terms = x, y, x * x, y * y, x * y, (answers - labels).square(), labels
+        terms = x, y, x * x, y * y, x * y, (answers - labels).square(), labels, self._surprise(answers, labels)
         self._rows = self._rows + counted.sum()
         self._totals = self._totals + torch.stack([(each * counted).sum(0) for each in terms])
 
@@ -186,19 +199,33 @@ class _Sums:
     def labels_vary(self) -> bool:
         return bool(self._totals[3].any())
 
-    def finding(self, *, numbers: bool) -> str:
-        rows = float(self._rows)
-        x, y, xx, yy, xy, errors, shares = self._totals.cpu() / rows
+    def _surprise(self, answers: Tensor, labels: Tensor) -> Tensor:
+        """Returns each column's part of the cross-entropy. torch's binary losses take the mean of the columns."""
+        if self._has_classes:
+            return -labels.xlogy(answers)
+        return -(labels.xlogy(answers) + (1 - labels).xlogy(1 - answers)) / labels.shape[-1]
+
+    def _is_telling(self, shares: Tensor) -> bool:
+        share = 1 if self._has_numbers else min(1 - float(shares.max()), float(shares.sum()))
+        return float(self._rows) * share >= _ENOUGH
+
+    def cross_entropies(self) -> tuple[float, float]:
+        """Returns that of the answers and that of the best constant. Numbers and too few samples give NaN."""
+        *_, shares, surprise = self._totals.cpu() / float(self._rows)
+        if self._has_numbers or not self._is_telling(shares):
+            return math.nan, math.nan
+        return float(surprise.sum()), float(self._surprise(shares, shares).sum())
+
+    def finding(self) -> str:
+        x, y, xx, yy, xy, errors, shares, _ = self._totals.cpu() / float(self._rows)
         spread, variance = (xx - x * x).clamp(min=0).sqrt(), yy - y * y
         error, constant = float(errors.sum()), float(variance.sum())
-        commonest = float(shares.max())
-        telling = rows if numbers else rows * min(1 - commonest, float(shares.sum()))
-        if not (telling >= _ENOUGH and error >= (1 - _BETTER) * constant > 0):
+        if not (self._is_telling(shares) and error >= (1 - _BETTER) * constant > 0):
             return ""
         figures = f"{error:.3g}, against {constant:.3g} for the best constant"
         assert self._origin is not None
         mean = x + self._origin[0].cpu()
-        if numbers:
+        if self._has_numbers:
             offset = float((mean - shares).norm())
             is_shifted = error - offset**2 < (1 - _BETTER) * constant
             shift = f". It would be better after a shift by its mean error here, of size {offset:.3g}" * is_shifted

@@ -63,6 +63,8 @@ class Evaluation:
     """This text says what shows that the model is no better than a constant answer. It is empty if nothing does."""
     higher_is_better: bool | None = field(default=True, compare=False, repr=False)
     """This is the direction of the first metric. It is None if the user's metric does not state it."""
+    constant_loss: float = field(default=math.nan, compare=False, repr=False)
+    """The best constant answer has this loss. It is NaN unless the loss is known to be a plain cross-entropy."""
 
 
 class Scorer:
@@ -145,8 +147,9 @@ class Scorer:
         loss = float(self._total) / self._samples
         failure, constant = str(error or ""), "" if self._watch is None else self._watch.finding()
         higher = self._metrics is None or self._metrics.higher_is_better
+        baseline = math.nan if self._watch is None else self._watch.constant_loss(loss)
         return Evaluation(
-            quality, loss, self._samples, failure, found, averaged, self._metric_only, error, constant, higher
+            quality, loss, self._samples, failure, found, averaged, self._metric_only, error, constant, higher, baseline
         )
 
     def _add_tokens(self, function: Callable[..., Tensor], outputs: Tensor, labels: Tensor, counted: Tensor) -> None:

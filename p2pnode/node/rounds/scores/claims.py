@@ -41,7 +41,7 @@ class Score:
     Args:
         samples: on which it was measured; None if the site does not state them.
         held_out: False if these are training data.
-        like_constant: as in `Evaluation`. Only the final score has it, and it is neither shared nor saved.
+        like_constant, constant_loss: as in `Evaluation`. Only the final score has them, and neither is shared or saved.
     """
 
     loss: float
@@ -49,6 +49,7 @@ class Score:
     metrics: Mapping[str, float] = field(default_factory=dict)
     held_out: bool = True
     like_constant: str = field(default="", compare=False)
+    constant_loss: float = field(default=math.nan, compare=False)
 
     @property
     def is_valid(self) -> bool:

@@ -71,9 +71,8 @@ class TrainerExaminer:
         if isinstance(task, SiteTask) and math.isfinite(seen.loss):
             scores = task.table_scores(self._trainer.module, limit)
         metrics = dict(seen.metrics) if scores is None else _means(scores)
-        return Score(
-            seen.loss, seen.samples, metrics, held_out=task.test is not task.train, like_constant=seen.like_constant
-        )
+        held_out = task.test is not task.train
+        return Score(seen.loss, seen.samples, metrics, held_out, seen.like_constant, seen.constant_loss)
 
     def validate(self) -> Claim | None:
         """Returns the score of the live model on this site's rows, in the run that leaves this site out."""

@@ -96,7 +96,8 @@ class Record:
         return replace(self, rounds=rounds)
 
     def dump(self) -> bytes:
-        saved = asdict(self, dict_factory=lambda pairs: {name: one for name, one in pairs if name != "like_constant"})
+        unsaved = "like_constant", "constant_loss"
+        saved = asdict(self, dict_factory=lambda pairs: {name: one for name, one in pairs if name not in unsaved})
         return json.dumps(saved).encode()
 
     @classmethod

@@ -27,6 +27,9 @@ _OF_THE_GAIN = 0.1
 _STEADY_SCORES = 3
 """A loss is steady if so many scores lie near the lowest one. It then does not leap by chance, however tiny it is."""
 
+_LEARNED, _KEPT = 0.05, 1 / 3
+"""A classifier has collapsed if it once saved this share of a constant's loss, and keeps less than that of its gain."""
+
 _OVERCONFIDENCE_MAX = 3
 """Overconfidence raises a loss at most by this factor, and about with the square root of the training's length."""
 
@@ -135,6 +138,7 @@ def of_own_scores(
     ruined = step > 0 and has_suffered(exported, latest, scores, step)
     fell = ruined or (step > 0 and is_much_worse(exported, scores[step], initial))
     lags = local is not None and is_much_worse(exported, local, initial) and _lacks_most(exported, local, initial)
+    collapsed = not (fell or lags) and step > 0 and _has_collapsed(exported, scores, step)
     if unpooled is not None and is_much_worse(exported, unpooled, initial):
         remedy = "name the BatchNorm layers in personal=, or use GroupNorm" if own_code else _COMPARE_DATA
         cause = (
@@ -143,7 +147,7 @@ def of_own_scores(
         )
         yield ModelVerdict("worse than local", f"the exported model has {figures_of(exported)} at this site. {cause}")
         return
-    if fell and keep_best:
+    if (fell or collapsed) and keep_best:
         remedy = "if your data differ from theirs, use personal=" if own_code else _COMPARE_DATA
         cause = f"The other sites found another round better. Remedy: {remedy}"
     elif private:
@@ -153,7 +157,7 @@ def of_own_scores(
         )
     elif newton:
         cause = "Remedy: compare the sites in the report's first table. If they have few rows, ignore some columns"
-    elif ruined:
+    elif ruined or collapsed:
         cause = f"Remedy: create the network with {shorter}, or let the learning rate fall towards the end"
     elif fell:
         may_serve = "if only its accuracy matters, it may still serve. Otherwise " * ("accuracy" in exported.metrics)
@@ -174,7 +178,9 @@ def of_own_scores(
     found = f"at this site the exported model has {figures_of(exported)}"
     if initial is not None and _is_no_better(exported, initial):
         yield ModelVerdict("no better", f"{found}, no better than the initial one with {figures_of(initial)}. {cause}")
-    elif ruined:
+    elif ruined or collapsed:
+        if math.isfinite(exported.constant_loss):
+            cause = f"The best constant answer has loss {exported.constant_loss:.4g}. {cause}"
         yield ModelVerdict(
             "worse than earlier", f"{found}, much worse than {unit} {step} with {figures_of(scores[step])}. {cause}"
         )
@@ -359,6 +365,25 @@ def has_suffered(score: Score, step: int, scores: Mapping[int, Score], best: int
         return leapt or _accuracy_lost(score, lowest) > _SAME_ACCURACY * _noise(score)
     steady = sum(abs(change(loss, lowest.loss)) <= _MUCH / 2 for loss in trained.values()) >= _STEADY_SCORES
     return steady and leapt and _is_much_higher(score, lowest.loss)
+
+
+def _has_collapsed(score: Score, scores: Mapping[int, Score], best: int) -> bool:
+    """Returns whether a model has lost what it had learned from its inputs, however little that was of its gain.
+
+    For a rare outcome, most of the gain since the start comes from learning that it is rare. So the gain counts from
+    the best constant answer. A gain that was lost and came back before shows only that the site's scores are noisy.
+    If the constant's loss is unknown, and the scores are too few to show a steady loss, a leap counts unless it may be
+    chance. Chance falls with the square root of the number of samples.
+    """
+    trained, lowest = {at: one.loss for at, one in sorted(scores.items()) if at and one.is_valid}, scores[best].loss
+    if math.isfinite(constant := score.constant_loss):
+        since = [*(loss for at, loss in trained.items() if at >= best), score.loss]
+        lost = [constant - loss < _KEPT * (constant - lowest) for loss in since]
+        return lowest <= (1 - _LEARNED) * constant and lost[-1] and lost == sorted(lost)
+    if 0 not in scores or sum(loss != score.loss for loss in trained.values()) >= _STEADY_SCORES:
+        return False
+    chance = _OF_THE_GAIN * (scores[0].loss - lowest) * math.sqrt(_FEW_SAMPLES / (score.samples or _FEW_SAMPLES))
+    return score.loss - lowest > chance and _has_leapt(score, max(scores), trained)
 
 
 def wants_back(scores: Mapping[int, Score], best: int) -> bool:

@@ -1,6 +1,7 @@
 """A model whose answers ignore the labels is recognized, and a sound one that a constant beats is not."""
 
 import copy
+import math
 import pickle
 
 import pytest
@@ -53,6 +54,26 @@ def test_only_answers_that_ignore_the_labels_are_found(kind, batch):
     assert not finding(loss, outputs, labels, batch)
     assert "best constant" in finding(loss, outputs.roll(1, 0), labels, batch)
     assert "same output" in finding(loss, outputs[:1].expand_as(outputs), labels)
+
+
+@pytest.mark.parametrize(
+    ("loss", "is_known"),
+    [
+        (nn.CrossEntropyLoss(), True),
+        (lambda outputs, y: functional.binary_cross_entropy_with_logits(outputs, functional.one_hot(y).float()), True),
+        (nn.CrossEntropyLoss(torch.tensor([1.0, 9.0])), False),
+        (nn.CrossEntropyLoss(label_smoothing=0.1), False),
+        (lambda outputs, y: 2 * functional.cross_entropy(outputs, y), False),
+        (lambda outputs, y: functional.mse_loss(outputs[:, 1], y.float()), False),
+    ],
+)
+def test_loss_of_the_best_constant_is_known_only_for_a_plain_cross_entropy(loss, is_known):
+    labels = (torch.arange(ROWS) % 10 == 0).long()
+    outputs, scorer = 2.0 * functional.one_hot(labels) - torch.tensor([0, 1.5]), Scorer(loss, None, watched=True)
+    scorer.add(nn.Identity(), outputs, labels, ROWS)
+    of_script = measure_final(lambda model: {"loss": loss(model(outputs), labels)}, nn.Identity())
+    expected = -0.1 * math.log(0.1) - 0.9 * math.log(0.9) if is_known else math.nan
+    assert [scorer.result().constant_loss, of_script.constant_loss] == pytest.approx([expected] * 2, nan_ok=True)
 
 
 def test_too_few_samples_or_events_show_nothing():

@@ -27,6 +27,13 @@ def score(value):
         ([(2.3, 0.1), (0.5, 0.9), (0.6, 0.9), (0.7, 0.9)], (0.8, 0.85), None, None, "worse than earlier", "round 1"),
         ([(0.7, 0.5), (0.009, 0.996)], (0.081, 0.984), None, None, "worse than earlier", "round 1"),
         ([0.7, 0.021, 0.02, 0.021], 0.056, None, None, "worse than earlier", "round 2"),
+        ([0.72, 0.255, 0.252, 0.33], Score(0.32, constant_loss=0.31), None, None, "worse than earlier", "loss 0.31."),
+        ([0.72, 0.255, 0.252, 0.33], Score(0.32, constant_loss=0.69), None, None, None, ""),
+        ([0.54, 0.262, 0.306, 0.267], Score(0.282, constant_loss=0.287), None, None, None, ""),
+        ([0.69, 0.68, 0.67], Score(0.685, constant_loss=0.686), None, None, None, ""),
+        ([0.9, 0.032, 0.038], Score(0.083, 4000), None, None, "worse than earlier", "round 1"),
+        ([0.9, 0.032, 0.038], Score(0.083, 60), None, None, None, ""),
+        ([0.9, 0.032, 0.07, 0.038], Score(0.083, 4000), None, None, None, ""),
         ([Score(2.3, 2), Score(0.3, 2, {"accuracy": 1})], Score(1.2, 2, {"accuracy": 0.5}), None, None, None, ""),
         ([Score(2.3, 2), Score(0.1, 2)], Score(2.0, 2), None, None, "worse than earlier", "round 1"),
         ([(2.3, 0.1), (2.4, 0.5)], (2.5, 0.6), None, None, "higher loss", "commonest class"),
@@ -50,7 +57,7 @@ def test_bad_model_gets_its_remedy_and_a_good_one_nothing(curve, exported, local
     assert [(verdict.kind, cause in verdict.text) for verdict in found] == ([(kind, True)] if kind else [])
 
 
-@pytest.mark.parametrize(("accuracy", "keep_best"), product([{}, {"accuracy": 0.9}], [False, True]))
+@pytest.mark.parametrize(("accuracy", "keep_best"), [*product([{}, {"accuracy": 0.9}], [False, True])])
 def test_higher_loss_names_overfitting_only_for_the_last_model_and_accuracy_only_if_known(accuracy, keep_best):
     record = Record({step: Entry(Score(loss, None, accuracy)) for step, loss in enumerate([2.3, 0.5, 0.6, 0.7])})
     [found] = of_own_scores(record, Score(0.8, None, accuracy), keep_best=keep_best)
@@ -128,7 +135,8 @@ def test_further_metrics_keep_every_verdict_and_vote_of_the_loss():
     for _ in range(2000):
         level, spread, samples = draw.choice([0.01, 0.3, 2, -1]), draw.choice([0.05, 0.5]), draw.choice([None, 2, 600])
         losses = [2.3, *(level * draw.lognormvariate(0, spread) for _ in range(draw.randint(3, 12)))]
-        alone = [Score(loss, samples) for loss in (*losses, level * draw.choice([0.9, 1.2, 1.6, 3, 9, math.nan]))]
+        last, constant = level * draw.choice([0.9, 1.2, 1.6, 3, 9, math.nan]), level * draw.choice([1.2, math.nan])
+        alone = [Score(loss, samples, constant_loss=constant) for loss in (*losses, last)]
         names = draw.sample(["accuracy", "dice", "error"], draw.randint(1, 3))
         low, high = draw.choice([(0, 1), (0.98, 0.99), (0.95, 0.95), (0, 100), (math.nan, math.nan)])
         further = [replace(one, metrics={name: draw.uniform(low, high) for name in names}) for one in alone]
