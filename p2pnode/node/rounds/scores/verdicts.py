@@ -160,8 +160,10 @@ def of_own_scores(
     elif ruined or collapsed:
         cause = f"Remedy: create the network with {shorter}, or let the learning rate fall towards the end"
     elif fell:
-        may_serve = "if only its accuracy matters, it may still serve. Otherwise " * ("accuracy" in exported.metrics)
-        cause = f"Its loss has risen slowly, as by overfitting. Remedy: {may_serve}create the network with {shorter}"
+        remedy = f"create the network with {shorter}"
+        if "accuracy" in exported.metrics:
+            remedy += ". If only its accuracy matters, and beats the share of the commonest class, it may still serve"
+        cause = f"The cause may be overfitting, or a change of the training data. Remedy: {remedy}"
     elif lags:
         in_script = "" if entry is None else f", with {entry.name}(…, data=features) and {entry.network}.scaler"
         cause = (
