@@ -92,11 +92,12 @@ def _best(models: Mapping[ModelKind, Candidate]) -> ModelKind:
 def _worth(models: Mapping[ModelKind, Candidate]) -> str:
     if "alone" not in models:
         return "Whether joining paid is unknown, since this site has not trained alone."
-    alone = models["alone"].tested
-    joined = models[_best({kind: one for kind, one in models.items() if kind != "alone"})].tested
+    kind = _best({kind: one for kind, one in models.items() if kind != "alone"})
+    alone, joined = models["alone"].tested, models[kind].tested
+    joining = "Joining" if kind == "joint" else "With the training at home, joining"
     if is_clearly_better(alone, joined):
-        return "Joining paid."
-    return "Joining did not pay." if is_clearly_better(joined, alone) else "Joining made no measurable difference."
+        return f"{joining} paid."
+    return f"{joining} {'did not pay' if is_clearly_better(joined, alone) else 'made no measurable difference'}."
 
 
 def _shown(tested: Tested) -> str:

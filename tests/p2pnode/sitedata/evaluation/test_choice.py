@@ -18,14 +18,14 @@ def models(samples=1000, measure="accuracy", **scores):
     [
         ({"joint": 0.9, "tuned": 0.903, "alone": 0.8}, "joint", None, "Joining paid."),
         ({"joint": 0.9, "tuned": 0.92, "alone": 0.9}, "tuned", None, "no measurable difference"),
-        ({"joint": 0.8, "tuned": 0.95, "alone": 0.9}, "tuned", "alone", "Joining paid."),
-        ({"joint": 0.8, "tuned": 0.82, "alone": 0.9}, "alone", "alone", "Joining did not pay."),
+        ({"joint": 0.8, "tuned": 0.95, "alone": 0.9}, "tuned", "alone", "at home, joining paid."),
+        ({"joint": 0.8, "tuned": 0.82, "alone": 0.9}, "alone", "alone", "joining did not pay."),
         ({"joint": 0.8, "tuned": 0.86}, "tuned", None, "has not trained alone"),
         ({"joint": 0.5, "tuned": 0.7}, "tuned", "tuned", "after 7 steps at home"),
         ({"joint": math.nan, "alone": 0.7}, "alone", None, "no finite value joint"),
         ({"joint": 0.7, "alone": math.nan}, "joint", None, "no finite value alone"),
         ({"samples": 10, "joint": 0.5, "alone": 0.9}, "joint", None, "on 10 held-out samples"),
-        ({"measure": "loss", "joint": 0.5, "tuned": 0.45, "alone": 0.9}, "tuned", None, "Joining paid."),
+        ({"measure": "loss", "joint": 0.5, "tuned": 0.45, "alone": 0.9}, "tuned", None, "joining paid."),
     ],
 )
 def test_advice_follows_the_scores(scores, take, lags, words):
