@@ -43,12 +43,13 @@ def with_earlier_report(home: Home, result: Result) -> Result:
     """Returns the result of a script that was started again after its run had finished, merged with the saved result.
 
     The saved metrics, scores and failure take precedence, since the present script may have other data, or none. The
-    new result replaces the saved one only if that had no valid certificate, or had a loss that was not finite while the
-    new one is.
+    new result replaces the saved one only if that is of another model, had no valid certificate, or had a loss that was
+    not finite while the new one is.
     """
     earlier = _saved(home, result)
     own, fresh = _own_final_score(earlier), _own_final_score(result)
-    if earlier.certified is False or (own and own.get("loss") is None and result.loss is not None):
+    is_other = earlier.kept_step != result.kept_step or (earlier.certified is False and earlier.kept_step is None)
+    if is_other or (own and own.get("loss") is None and result.loss is not None):
         return result
     scored = result if fresh and not own else earlier
     return replace(

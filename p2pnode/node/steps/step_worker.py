@@ -16,9 +16,10 @@ from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Codes, Vector, WireVector, from_wire
 from p2pnode.config.scoring import interval_of_script
+from p2pnode.config.site.home import Home
 from p2pnode.defence.stages.accounts import Lowered
 from p2pnode.defence.stages.judge_state import without_judge
-from p2pnode.errors import Interrupted
+from p2pnode.errors import ConfigError, Interrupted
 from p2pnode.node.events import Compute, PrefetchGradient
 from p2pnode.node.final_weights.keeping import as_score, own_statistics
 from p2pnode.node.rounds.certified.closing import SAVED_PARTS, ClosingReplica
@@ -48,6 +49,8 @@ from p2pnode.protocols.steps.effects import (
     UpdateReady,
 )
 from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.storage.homes.kept_models import model_file
+from p2pnode.storage.homes.model_record import Ending, KeptScore, ending_of
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
 from p2pnode.training.local_step import LocalStep, aggregate_received
@@ -137,6 +140,7 @@ class ComputeWorker(Worker):
             if self._judge is not None:
                 self._judge.restore(checkpoint.tensors)
             self.model_step = self.saved_step = checkpoint.step
+        self._ending = self._earlier_ending(member.home)
         self._watch_from(member, checkpoint)
         model = self.exchanged_model  # From a GPU, this is a copy.
         self._size = self._own_size = size_of(model)
@@ -147,6 +151,25 @@ class ComputeWorker(Worker):
             self.replica = ClosingReplica(self, self.final, genesis)
             if checkpoint is not None:
                 self.replica.restore(checkpoint)
+
+    def _earlier_ending(self, home: Home) -> Ending | None:
+        """Returns how an earlier start has ended this run, unless with a divergence. That choice of a model stays.
+
+        Raises:
+            ConfigError: The site has gone back to a kept model, which is lost.
+        """
+        ending, record = ending_of(home), self._keeper.record
+        if ending is None or ending.is_ruined or self.model_step < self._steps:
+            return None
+        if ending.went_back and ending.round not in record.scores:  # The keeper has set a damaged file aside.
+            if record.ending != ending:
+                return None
+            raise ConfigError(
+                f"{model_file(home, ending.round)}: the run has ended with this model, which is missing or damaged",
+                remedy=f"restore it from a backup, or delete {home.model_record} to let the node choose another one",
+                code="home.model-damaged",
+            )
+        return ending
 
     def perform(self, action: Compute) -> Computed | None:
         """Runs one job, and returns its result, or None if the node's core awaits none."""
@@ -338,34 +361,39 @@ class ComputeWorker(Worker):
         These nodes have no common model to vote on, so each decides by its own scores, as a site of `consensus` votes.
         """
         seen, last = self._score_final(), self._own_scores_at_end[1]
-        if self._own_scores is None or self.model_step < self._steps or self._stopped():
+        if self.model_step < self._steps or self._stopped():
             return seen
         with suppress(Interrupted):
-            if self._rescore(None if last is None else last.samples):
+            if self._own_scores is not None and self._rescore(None if last is None else last.samples):
                 seen, last = self._score_final(), self._own_scores_at_end[1]
         step = self._way_back()
-        if step is not None and self.final is not None and self.trainer.norm_layers:
+        if self._ending is None and step is not None and self.final is not None and self.trainer.norm_layers:
             # The kept models have this site's own statistics, so the pooled ones must not count against the last.
             with own_statistics(self.trainer, self.exchanged_model):
                 self._score_final()
             step, seen = self._way_back(), self._score_final()
-        if last is None or step is None or self._stopped():
+        if step is None or self._stopped():
             return seen
-        self._keep(self._steps, last)
+        if self._ending is None:
+            self._keep(self._steps, last)
         if (state := self._keeper.read(step)) is None:
             return seen
         put_model(self.trainer, *state)  # The run's checkpoint keeps the last model.
         self.stepper.adopt(torch.from_numpy(state[0]))
         self.kept_step = step
         self.work.judge_round(self._steps, updates=1, counted=1)  # A later divergence has not ruined this model.
-        seen, best = self._score_final(), as_score(self._keeper.record.scores[step])
-        self.verdicts = [went_back(last, best, step, self._steps), *self.verdicts]
+        seen, scores = self._score_final(), self._keeper.record.scores
+        if scores[step].loss is not None:  # A later start may lack both the test data and the record.
+            last = last or as_score(scores.get(self._steps, KeptScore()))
+            self.verdicts = [went_back(last, as_score(scores[step]), step, self._steps), *self.verdicts]
         return seen
 
     def _way_back(self) -> int | None:
         """Returns the step of the kept model to go back to, or None if the model that was scored last stays."""
+        if self._ending is not None:  # This start may have other test data, or none.
+            return self._ending.kept
         kept, (record, last) = self._keeper.record, self._own_scores_at_end
-        if kept.best is None or kept.best == self._steps or last is None:
+        if self._own_scores is None or kept.best is None or kept.best == self._steps or last is None:
             return None
         best = as_score(kept.scores[kept.best])
         scores = record.own | {kept.best: best, self._steps: last}
