@@ -122,7 +122,7 @@ _BLOCKS: list[str | list[Row]] = [
     "## Checks of `doctor`",
     [
         ("home", "key", "settings", "genesis", "member", "the home's files, and that the genesis has its key"),
-        ("journal", "history", "run", "checkpoint", "what the node has signed, spent and saved"),
+        ("journal", "history", "run", "checkpoint", "models", "what the node has signed, spent and saved"),
         ("task", "data", "that the model trains on the site's data"),
         ("device", "disk", "memory", "limits", "ports", "the machine"),
         ("address", "relay", "peer", "peers", "pairs", "quorum", "which members reach each other"),

@@ -27,6 +27,7 @@ from p2pnode.node.runtime.task_setup import require_trainable, site_task
 from p2pnode.node.task_code import is_name_of_script, needs_code, script_folder, starts_script
 from p2pnode.protocols.header import NETWORK_BYTES
 from p2pnode.storage.checkpoint import load_checkpoint
+from p2pnode.storage.homes.kept_models import damaged_models
 from p2pnode.storage.homes.run_changes import require_resumable
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import DurableSigner
@@ -239,6 +240,10 @@ class _Examination:
         checkpoint = load_checkpoint(files.checkpoint, genesis.first_network, unusable)
         if checkpoint is not None:
             self._find("checkpoint", "good", f"of step {checkpoint.step}")
+        try:
+            self.findings += damaged_models(files)
+        except ConfigError as error:
+            self.findings.append(Finding.of("models", "note", error))
 
     def _check_room(self, parameters: int, genesis: Genesis) -> None:
         """Checks the disk space for two checkpoints, retained vectors and a closing round, and the memory of a step."""

@@ -10,6 +10,7 @@ import blake3
 
 from p2pnode.config.site.home import RUN_FILES, Home, RunHome
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
 from p2pnode.storage.homes.model_record import Model, ModelRecord, record_of
 from p2pnode.storage.homes.run_files import NAMES, network_of, step_of
 from p2pnode.system.access import require_access
@@ -55,6 +56,30 @@ def require_sound(file: Path, model: Model, remedy: str = OTHER_MODEL) -> None:
     """Raises `ConfigError` unless this file is the recorded model."""
     if (cause := damage(file, model)) is not None:
         raise ConfigError(f"{file}: {cause}", remedy=remedy, code="home.model-damaged")
+
+
+def damaged_models(files: Home) -> list[Finding]:
+    """Checks all models of a run, whose node may be running. Only the loss of the one that it has ended with is bad.
+
+    Raises:
+        ConfigError: The record is damaged, or this user may not read a model.
+    """
+    models = _recorded(files, record := record_of(files))
+    causes = {file: damage(file, model) for file, model in models.items()}
+    chosen = None if record.ending is None else record.ending.kept
+    needed = files.model if chosen is None else model_file(files, chosen)
+    return [
+        Finding("models", "bad" if file == needed else "note", f"{file}: {causes[file]}", OTHER_MODEL)
+        for file, model in _recorded(files, record_of(files)).items()  # The node may have dropped some meanwhile.
+        if models.get(file) == model and causes[file]
+    ]
+
+
+def _recorded(files: Home, record: ModelRecord) -> dict[Path, Model]:
+    steps = {*record.scores, None if record.ending is None else record.ending.kept}
+    kept = {model_file(files, step): record.kept.get(step, Model()) for step in steps if step is not None}
+    others = {files.model: record.final, files.sound_model: record.sound}
+    return dict(sorted(kept.items())) | {file: model for file, model in others.items() if model is not None}
 
 
 def checked_run(files: Home) -> Home:
