@@ -72,6 +72,7 @@ class TrainedModel:
         network: the network's id in hexadecimal; None if unknown.
         trainer: holds the model, with its running statistics if it has any.
         label: the metadata that say to which set the model belongs, and which member it leaves out.
+        best_round: the round of the model, if the network has chosen one.
     """
 
     where: Path
@@ -80,6 +81,7 @@ class TrainedModel:
     network: str | None
     trainer: Trainer
     label: Mapping[str, str] = field(default_factory=dict)
+    best_round: int | None = None
 
     @user_code_errors()
     def measured(self) -> MeasuredJson:
@@ -102,6 +104,8 @@ class TrainedModel:
             "averaged": evaluation.averaged,
             "samples": evaluation.samples,
         }
+        if self.best_round is not None:
+            result["best_round"] = self.best_round
         if "left_out" in self.label:
             result["left_out"] = self.label["left_out"]
         return result
@@ -143,7 +147,8 @@ def load_from_home(home: Home, source: str | None = None, device: str = "auto") 
     else:
         trainer.calibrate()
     export_metadata(home, genesis)  # refuses a home that lacks the statistics by which the model's inputs are scaled
-    return TrainedModel(home.path, genesis.training.task, step, genesis.network.hex(), trainer, set_metadata(genesis))
+    task, network = genesis.training.task, genesis.network.hex()
+    return TrainedModel(home.path, task, step, network, trainer, set_metadata(genesis), best_round(home))
 
 
 def of_one_run(home: Home, step: int | None = None) -> Home:

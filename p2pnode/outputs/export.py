@@ -216,6 +216,8 @@ class MeasuredJson(FailureJson):
     """The task's name."""
     step: int | None
     """The number of completed steps; null if it is unknown."""
+    best_round: NotRequired[int]
+    """The round of a home's model, if the network has finished and chose one."""
     parameters: int
     """The number of the model's trained parameters."""
     accuracy: float | None

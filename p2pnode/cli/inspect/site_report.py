@@ -39,7 +39,7 @@ from p2pnode.outputs.report import (
     WarningJson,
 )
 from p2pnode.outputs.result import ResultJson, as_result
-from p2pnode.storage.homes.model_record import Ending, ending_of
+from p2pnode.storage.homes.model_record import Ending, as_recorded, ending_of
 from p2pnode.storage.homes.run_files import step_of
 from p2pnode.storage.homes.run_sets import stating_its_set
 from p2pnode.system.files import exists
@@ -68,7 +68,8 @@ def site_report(home: Home, estimates: EstimatesJson | None = None, last: LastSt
     Raises:
         ConfigError: if a file is damaged.
     """
-    stored = read_results(home.result) if last is None else last.result
+    ending = None if last else ending_of(home)
+    stored = as_recorded(read_results(home.result), ending) if last is None else last.result
     result = as_result(present_result(stored))
     config = NodeConfig.load(home.config) if exists(home.config) else None
     plain = without_folders(home, config)
@@ -83,7 +84,7 @@ def site_report(home: Home, estimates: EstimatesJson | None = None, last: LastSt
         early_end = _early_end(home, result, last)
         site = {
             **_setting(genesis, plain),
-            **_outcome(result, None if last else ending_of(home), plain),
+            **_outcome(result, ending, plain),
             "early_end": early_end,
             "members": _members(genesis, result),
             "contributions": None if last else _contributions(home, genesis),
@@ -152,7 +153,7 @@ def _outcome(result: ResultJson, ending: Ending | None, plain: Callable[[str], s
         "began": _date(result.get("first_step_at")),
         "ended": _date(result.get("last_step_at")),
         "failure": None if failure is None else plain(failure),
-        "round": ending.round if ending is not None and ending.is_chosen else None,
+        "round": None if ending is None else ending.chosen_round,
         "choice": result.get("choice"),
         "calibration": result.get("calibration"),
         "roc": result.get("roc"),

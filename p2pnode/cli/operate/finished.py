@@ -20,6 +20,7 @@ class FinishedNode:
     Args:
         step: the step that the node has reached. An expelled node ends early.
         steps: the number of steps of the whole run.
+        kept_step: the step of the result's model, if the network or the site has chosen that by its scores.
     """
 
     name: str
@@ -28,6 +29,7 @@ class FinishedNode:
     record: RunRecord
     result: ResultJson
     proofs: list[ProofJson]
+    kept_step: int | None = None
 
     @property
     def observation(self) -> Observation:
@@ -45,6 +47,7 @@ class FinishedNode:
 
 def finished_node(home: Home) -> FinishedNode | None:
     """Returns None unless the home has a readable result of its present genesis, and no run of its set is due."""
+    from p2pnode.storage.homes.model_record import as_recorded, ending_of
     from p2pnode.storage.homes.run_files import about, genesis_in, step_of
     from p2pnode.storage.homes.run_sets import is_due
     from p2pnode.storage.homes.runs import Runs
@@ -58,6 +61,7 @@ def finished_node(home: Home) -> FinishedNode | None:
 
             name = result.get("name", home.path.name)
             steps, proofs = genesis.training.steps, stored_proofs(run.files, genesis)
-            step = step_of(run.files.checkpoint) or steps
-            return FinishedNode(name, step, steps, record, as_result(result), proofs)
+            step, ending = step_of(run.files.checkpoint) or steps, ending_of(run.files)
+            kept = None if ending is None else ending.chosen_round
+            return FinishedNode(name, step, steps, record, as_result(as_recorded(result, ending)), proofs, kept)
     return None

@@ -229,7 +229,7 @@ def _print_ended(home: Home, node: FinishedNode | None, *, as_json: bool) -> boo
     """Prints the result of a node that does not run, or else its last status. Returns False if it has left neither."""
     if node is not None and not as_json:
         answer.print(Headlines(headlines([node.observation])), soft_wrap=True)
-        answer.print(final_status(node.name, node.result, home, node.record.script))
+        answer.print(final_status(node.name, node.result, home, node.record.script, node.kept_step))
         answer.print(account_table(account_in(node.result)))
         return True
     if (known := last_known(home)) is None or known[0]["run_state"] == "running":

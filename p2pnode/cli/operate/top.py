@@ -76,6 +76,8 @@ class AnsweredRowJson(TypedDict):
     steps: int
     loss: float | None
     accuracy: float | None
+    kept_step: int | None
+    """The step of the model with these scores, if the run ends with that in place of its last one."""
     phase: str
     """As in the status. A node that has its result is `finished` or `failed`."""
     phase_seconds: float
@@ -240,6 +242,7 @@ class Watched:
             "steps": status["steps"],
             "loss": status["loss"],
             "accuracy": status["accuracy"],
+            "kept_step": status["evaluated_step"] if status.get("is_kept") else None,
             "phase": "failed" if status.get("failure") else status["phase"],
             "phase_seconds": status["phase_seconds"],
             "steps_per_second": self._rate(),
@@ -272,6 +275,7 @@ def _finished_row(node: FinishedNode) -> AnsweredRowJson:
         "steps": node.steps,
         "loss": result.get("loss"),
         "accuracy": result.get("accuracy"),
+        "kept_step": None if node.kept_step == node.step else node.kept_step,
         "phase": "failed" if node.record.failure else "finished",
         "phase_seconds": age,
         "steps_per_second": None,
@@ -407,6 +411,10 @@ def table(rows: list[RowJson], proven: Collection[str] = (), left_out: int = 0) 
             _peers(row, proven) if row["running"] else "",
         )
     notes = [f"and {left_out} more: --once prints all nodes"] if left_out else []
+    kept = {row["node"]: row["kept_step"] for row in rows if "kept_step" in row}
+    for step in sorted({one for one in kept.values() if one is not None}):
+        names = [name for name in kept if kept[name] == step]
+        notes.append(f"scores of the kept model of step {step}: {few(names, most=3)}")
     if changes := {one["proposal"][:ID_DIGITS] for row in rows if "proposals" in row for one in row["proposals"]}:
         notes.append(f"members propose {', '.join(sorted(changes))}: see `p2pnode members show HOME`")
     shown.caption = "\n".join(notes)

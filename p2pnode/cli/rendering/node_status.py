@@ -53,13 +53,13 @@ def status(found: StatusJson) -> Table:
     return pairs(f"{found['name']}, recipe {found['recipe']}" + ", as last known" * ("last_known" in found), rows)
 
 
-def final_status(name: str, result: ResultJson, home: Home, script: ScriptRecord | None = None) -> Table:
-    """Returns the main figures of a node that has finished with this result."""
+def final_status(
+    name: str, result: ResultJson, home: Home, script: ScriptRecord | None = None, kept: int | None = None
+) -> Table:
+    """Returns the main figures of a node that has finished with this result, which may be of a `kept` step."""
     from p2pnode.monitoring.situation import words
-    from p2pnode.storage.homes.model_record import ending_of
 
-    certified, unit, ending = result.get("certified"), words.unit_of(result.get("scores")), ending_of(home)
-    kept = ending.round if ending is not None and ending.is_chosen else None
+    certified, unit = result.get("certified"), words.unit_of(result.get("scores"))
     troubles = words.own_troubles(result.get("verdicts", ()), result.get("miscalculations"))
     rows: dict[str, str | Text] = {
         "steps taken": number(result.get("steps"), "d"),

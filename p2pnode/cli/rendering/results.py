@@ -24,6 +24,7 @@ def evaluation(result: MeasuredJson) -> Table:
     """The accuracy and loss of a model."""
     rows = {
         "steps": "unknown" if result["step"] is None else f"{result['step']:,}",
+        **({"model of round": f"{result['best_round']:,}"} if "best_round" in result else {}),
         "parameters": f"{result['parameters']:,}",
         **{name: number(value, ".4f") for name, value in result["metrics"].items()},
         "loss": number(result["loss"], ".4f"),

@@ -19,6 +19,7 @@ from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import RunRecord
 from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.outputs.status import StatusJson, as_status
+from p2pnode.storage.homes.model_record import KeptScore, ending_of
 from p2pnode.storage.homes.run_files import about, genesis_in
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import replace_file, write_all
@@ -94,7 +95,13 @@ def last_known(home: Home) -> tuple[StatusJson, LastStatus] | None:
     if (genesis := genesis_in(home.genesis)) is None or (run := Runs(home).of(genesis)) is None:
         return None
     record, last = read_record(home), LastStatus.load(run.files, genesis)
-    return None if last is None else ({**last.marked(record), "steps": genesis.training.steps}, last)
+    if last is None:
+        return None
+    status: StatusJson = {**last.marked(record), "steps": genesis.training.steps}
+    if record.has_result and (ending := ending_of(run.files)) is not None and ending.score != KeptScore():
+        status["loss"], status["accuracy"] = ending.score.loss, ending.score.accuracy
+        status["evaluated_step"], status["is_kept"] = ending.round, ending.round < status["step"]
+    return status, last
 
 
 def _checksum(content: Mapping[str, object]) -> str:

@@ -31,7 +31,7 @@ from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.outputs.history import HistoryJson, as_history
 from p2pnode.outputs.result import as_result
 from p2pnode.outputs.status import StatusJson
-from p2pnode.storage.homes.model_record import ending_of
+from p2pnode.storage.homes.model_record import as_recorded, ending_of
 from p2pnode.storage.homes.run_files import about, step_of
 
 _LOOK_EVERY_S = 1.0
@@ -55,8 +55,8 @@ class ServingNode(NodeRuntime):
         self._stays, self._has_state, self._needs_model = stays, has_state, False
         self._set = None  # The home has taken all runs of its set, and stays in the main one.
         self._record = self._status.record = read_record(self.home, self._genesis)
-        self._stored = as_result(about(self.home.result))
         self._ending, history = ending_of(self.home), about(self.home.history)
+        self._stored = as_result(as_recorded(about(self.home.result), self._ending))
         self._measured = as_history(present_history(history)).get("measured") if "steps" in history else None
 
     def status(self) -> StatusJson:

@@ -55,6 +55,7 @@ from p2pnode.sitedata.evaluation.comparison import Comparison
 from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
 from p2pnode.sitedata.site import Counts
+from p2pnode.storage.homes.model_record import note_final_score
 from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json, finite
 from p2pnode.system.memory import peak_bytes
@@ -179,6 +180,7 @@ class Result:
 
     def record(self, home: Home, genesis: Genesis, *, removed: bool) -> RunRecord:
         """Save this result as the end of the run of this genesis, and return the run's record."""
+        note_final_score(home, genesis.network.hex(), self.loss, self.accuracy)
         self.save(home)
         state: RunStateJson = "removed" if removed else "failed" if self.failure else "finished"
         return write_record(

@@ -63,7 +63,7 @@ class Ending(BaseModel, frozen=True):
     Args:
         round: The steps or rounds that this model has behind it. After a rollback or with `keep_best`, the run has
             more. The scores in the run's result and last status are of this round, and not of the last one.
-        score: This site's score of the model, on all its test data.
+        score: This site's score of the model, on all its test data, or else what its script has reported.
         is_chosen: The network or this site has chosen the round by its scores.
         is_ruined: The training has diverged.
         kept: The step of the kept model that stands for the run. This site has gone back to it, or else it is the
@@ -82,9 +82,14 @@ class Ending(BaseModel, frozen=True):
         return self.kept == self.round
 
     @property
+    def chosen_round(self) -> int | None:
+        """The round that the network or this site has chosen, if either has."""
+        return self.round if self.is_chosen else None
+
+    @property
     def best_round(self) -> int | None:
         """The round that the network has chosen, if it has."""
-        return self.round if self.is_chosen and not self.went_back else None
+        return None if self.went_back else self.chosen_round
 
 
 class ModelRecord(BaseModel, frozen=True):
@@ -243,6 +248,19 @@ def ending_of(files: Home) -> Ending | None:
     with suppress(ConfigError):
         return record_of(files, strict=False).ending
     return None
+
+
+def note_final_score(home: Home, network: str, loss: float | None, accuracy: float | None) -> None:
+    """Records the figures of a run's result. A script may report them after the end, or lack them at a later start."""
+    record = ModelRecord.load(home, strict=False).of_network(network)
+    if (ending := record.ending) is not None and (ending.score.loss, ending.score.accuracy) != (loss, accuracy):
+        ending = ending.model_copy(update={"score": KeptScore(loss=loss, accuracy=accuracy)})
+        record.model_copy(update={"ending": ending}).save(home)
+
+
+def as_recorded(result: dict[str, Any], ending: Ending | None) -> dict[str, Any]:
+    """Returns a stored result with the figures that the record binds to the run's model and to its round."""
+    return result if ending is None else result | {"loss": ending.score.loss, "accuracy": ending.score.accuracy}
 
 
 def best_round(files: Home) -> int | None:

@@ -11,12 +11,15 @@ from safetensors.torch import load_file
 from torch.nn.functional import mse_loss
 
 import p2pnode
+from p2pnode.cli.inspect.site_report import site_report
+from p2pnode.cli.operate.doctor import examine
 from p2pnode.config.scoring import default_interval, interval_of_script
 from p2pnode.monitoring.log import read_log
 from p2pnode.node.rounds.certified import final_model
 from p2pnode.storage.homes.model_record import KEPT_MAX, KeptScore, Model, ModelRecord
 from tests.loops import Loop, a_model, homes_for
 from tests.quotations import assert_quoted
+from tests.raising import raises
 
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(1))
 
@@ -193,3 +196,78 @@ def test_script_goes_back_to_the_running_statistics_of_its_kept_file_too(tmp_pat
     home, network = going_bad(tmp_path, "trimmed", rounds=36, loop=loop)
     kept = load_file(home.kept / f"{network.result.kept_step}.safetensors")
     torch.testing.assert_close(loop.model.state_dict(), kept, atol=0, rtol=0)
+
+
+def attached_again(home, **options):
+    with (loop := Loop(a_model())).attach(home, **options) as network:
+        pass
+    return loss_of(loop.model), network.result
+
+
+def evaluate_on_zeros(model):
+    return {"loss": model(X[:40]).square().mean().item(), "samples": 40}
+
+
+@long
+@pytest.mark.parametrize("certify", [False, True])
+def test_finished_run_keeps_its_model_and_its_score_when_a_later_script_has_other_test_data(tmp_path, call, certify):
+    home, network = going_bad(tmp_path, "trimmed", rounds=36, certify=certify)
+    first = network.result
+    for options in {}, {"evaluate": evaluate_on_zeros}:
+        loss, result = attached_again(home, **options)
+        [run] = json.loads(call("runs", home.path, "--json")[1])["runs"]
+        assert [loss, result.loss, run["loss"], exported_loss(call, home)[0]] == pytest.approx([first.loss] * 4)
+        assert (result.kept_step, result.verdicts) == (first.kept_step, first.verdicts)
+
+
+@long
+def test_finished_run_takes_no_other_model_in_place_of_a_damaged_one_unless_its_owner_says_so(tmp_path, call):
+    home, network = going_bad(tmp_path, "trimmed", rounds=36)
+    step = network.result.kept_step
+    sound = (file := home.kept / f"{step}.safetensors").read_bytes()
+    file.write_bytes(sound[:-1] + bytes([sound[-1] ^ 64]))
+    for _ in range(2):
+        with raises("home.model-damaged"):
+            attached_again(home, evaluate=evaluate)
+    assert call("export", home.path, tmp_path / "out.safetensors")[0] == 2
+    file.write_bytes(sound)
+    assert attached_again(home, evaluate=evaluate)[0] == pytest.approx(network.result.loss)
+    file.unlink()
+    home.model_record.unlink()
+    loss, result = attached_again(home, evaluate=evaluate)
+    assert (result.kept_step != step, result.loss) == (True, pytest.approx(loss))
+
+
+@long
+def test_record_has_the_figures_that_a_script_reports_after_its_training(tmp_path, call):
+    home, network = going_bad(tmp_path, "trimmed", rounds=3, scored=False)
+    network.report(loss=0.25, accuracy=0.75)
+    assert ModelRecord.load(home).ending.score == KeptScore(loss=0.25, accuracy=0.75)
+    status = json.loads(call("status", home.path, "--json")[1])
+    assert (status["loss"], status["accuracy"], status["evaluated_step"], status["is_kept"]) == (0.25, 0.75, 3, False)
+
+
+@long
+def test_views_take_the_round_and_the_score_from_the_record(tmp_path, call):
+    home, network = going_bad(tmp_path, "trimmed", rounds=36)
+    loss, step = network.result.loss, network.result.kept_step
+    home.result.write_text(json.dumps(json.loads(home.result.read_text()) | {"loss": 77.0}))
+    assert f"{loss:.4f} after step {step}" in call("status", home.path)[1]
+    top = call("top", home.path, "--once")[1]
+    assert (f"{loss:.4f}" in top, f"scores of the kept model of step {step}" in top) == (True, True)
+    assert site_report(home)["site"]["loss"] == loss
+
+
+@long
+def test_doctor_names_each_damaged_model_and_fails_for_the_one_that_the_run_has_ended_with(tmp_path):
+    home, network = going_bad(tmp_path, "trimmed", rounds=36)
+
+    def found():
+        return {one.text.partition(":")[0]: one.verdict for one in examine(home, 0.1) if one.code == "models"}
+
+    assert found() == {}
+    chosen, last = (home.kept / f"{step}.safetensors" for step in (network.result.kept_step, 36))
+    last.replace(chosen)
+    assert found() == {str(chosen): "bad", str(last): "note"}
+    home.model_record.write_text("{")
+    assert [*found()] == [str(home.model_record)]
