@@ -20,8 +20,8 @@ from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.workloads import SITES, WORKLOADS, Workload
 from p2pnode.cli.options import names, one_of
 from p2pnode.outputs.comparison import ModelKind
-from p2pnode.sitedata.evaluation.baseline import TailMean
-from p2pnode.sitedata.evaluation.choice import Candidate, choose, steps_at_home
+from p2pnode.sitedata.evaluation.baseline import TailMean, steps_at_home
+from p2pnode.sitedata.evaluation.choice import Candidate, choose
 from p2pnode.sitedata.evaluation.preference import Tested
 
 SEEDS = 24, 25, 26

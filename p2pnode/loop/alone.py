@@ -21,8 +21,8 @@ from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.task_setup import load_start
 from p2pnode.outputs.comparison import ModelKind
-from p2pnode.sitedata.evaluation.baseline import TailMean
-from p2pnode.sitedata.evaluation.choice import Candidate, steps_at_home
+from p2pnode.sitedata.evaluation.baseline import TailMean, steps_at_home
+from p2pnode.sitedata.evaluation.choice import Candidate
 from p2pnode.sitedata.loop_data import LoopData
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler

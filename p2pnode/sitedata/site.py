@@ -23,7 +23,6 @@ from p2pnode.outputs.comparison import ModelKind
 from p2pnode.sitedata import statistics
 from p2pnode.sitedata.cohort import Cohort, record_own
 from p2pnode.sitedata.description import Description, PeerData
-from p2pnode.sitedata.evaluation.choice import Candidate
 from p2pnode.sitedata.evaluation.comparison import Comparison
 from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
@@ -32,6 +31,7 @@ from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
 
 if TYPE_CHECKING:
+    from p2pnode.sitedata.evaluation.choice import Candidate
     from p2pnode.sitedata.fit_record import ModelOutcome
 
 type Split = tuple[NDArray[np.uint64], NDArray[np.uint64] | None]

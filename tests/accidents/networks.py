@@ -85,6 +85,7 @@ def _homes(draw, folder):
         start_wait_s=PATIENCE_S,
         reconnect_s=0.05,
         evaluate_every=4,
+        compare=False,  # The trace would take the short training at home for steps of the run.
     )[1]
 
 

@@ -82,9 +82,7 @@ def propose(
 
       p2pnode next propose a --kept best --add e --remove d
 
-      p2pnode next propose a --setting lr=0.03
-
-      p2pnode next propose a --steps 100 -- python train.py
+      p2pnode next propose a --setting lr=0.03 --steps 100 -- python train.py
     """
     applicant, present, config = _open(Home(home), passphrase_file)
     script, regrouping = script_of(context), members.regrouping()

@@ -70,9 +70,7 @@ def verdict_of(home: Home, models: Mapping[ModelKind, Candidate]) -> ModelVerdic
 
 
 def with_own_models(result: Result, models: Mapping[ModelKind, Candidate], home: Home, log: Log) -> Result:
-    """Returns the result with the choice among these models, if there are any, and tells the site's owner."""
-    if not models:
-        return result
+    """Returns the result with the choice among these models, and tells the site's owner."""
     choice, verdict = choose(models), verdict_of(home, models)
     if verdict is not None and result.privacy is None:
         log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)

@@ -52,12 +52,12 @@ class OwnTraining:
         return self._models if "joint" in self._models and len(self._models) > 1 else {}
 
     def _is_wanted(self) -> bool:
-        """A model without noise is made only on request. The test data of a shared task are not the site's own."""
+        """A model without noise is made only on request."""
         task, genesis = self._task, self._task.site.genesis
         if not task.has_held_out or genesis.left_out is not None or self._config.compare is False:
             return False
         is_small = sum(one.numel() for one in nn.Module.parameters(self._trainer.module)) <= CHEAP_NUMBERS
-        return self._compares or (is_small and not task.shared and genesis.training.privacy is None)
+        return self._compares or (is_small and genesis.training.privacy is None)
 
     def _keep(self, kind: ModelKind, module: nn.Module, steps: int | None) -> None:
         site, tested = self._task.site, self._tested(module)

@@ -10,7 +10,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import disk_errors
-from p2pnode.node.final_weights import base_files, pretrained
+from p2pnode.node.final_weights import pretrained
 from p2pnode.node.final_weights.set_labels import set_metadata
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.homes.kept_models import file_digest
@@ -35,6 +35,8 @@ def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, co
     else:
         description.save(home.description)
     if not compact:
+        from p2pnode.node.final_weights import base_files
+
         whole = final_content(home, genesis, module, step, whole=True)
         base = base_files.locate(module, whole[0], kept[0]) if weights.BASE in kept[1] else None
         if base is None and not code_has_base(home, kept[1]):

@@ -53,7 +53,6 @@ from p2pnode.node.events import (
     VectorSend,
 )
 from p2pnode.node.events import Log as LogAction
-from p2pnode.node.final_weights.own_models import with_own_models
 from p2pnode.node.membership.change_driver import ChangeDriver
 from p2pnode.node.membership.decisions import enter, load_decision, load_vouch
 from p2pnode.node.rounds.certified.final_model import Signed
@@ -64,7 +63,6 @@ from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.status import NodeStatus, Result
 from p2pnode.node.runtime.threads import Threads
 from p2pnode.node.runtime.worker import Worker
-from p2pnode.outputs.comparison import ModelKind
 from p2pnode.outputs.history import HistoryJson
 from p2pnode.outputs.status import ProgressJson, StatusJson
 from p2pnode.protocols.change import Decision
@@ -73,7 +71,6 @@ from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import RoundReceived, RoundTimer
 from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.protocols.steps.effects import Connected, Finish, Received, Started
-from p2pnode.sitedata.evaluation.choice import Candidate
 from p2pnode.sitedata.site import SiteData
 from p2pnode.storage.homes.run_sets import main_run
 from p2pnode.storage.signer import DurableSigner
@@ -431,7 +428,7 @@ class NodeRuntime:
     async def _conclude(self) -> None:
         """Save the result, and tell the peers that this node is done."""
         of_the_data: dict[str, Any] = {}
-        own_models: Mapping[ModelKind, Candidate] = {}
+        own_models = None
         if self.site is not None:
             of_the_data = await self._threads.compute(partial(self.site.conclude, self._log))
             own_models = await self._threads.compute(partial(self.site.own_models, self._log))
@@ -441,7 +438,10 @@ class NodeRuntime:
         self._announcer.conclude(self._status.account)
         self._usage.update(time.monotonic(), final=True)
         result = replace(self._status.result(), used_by_peers=self._history.usage.summary(), **of_the_data)
-        result = with_own_models(result, own_models, self.home, self._log)
+        if own_models:
+            from p2pnode.node.final_weights.own_models import with_own_models
+
+            result = with_own_models(result, own_models, self.home, self._log)
         with suppress(DiskError):  # the log only adds to the result
             logged = await self._threads.compute(partial(logged_warnings, self.home, self._genesis))
             result = replace(result, logged=tuple(logged.found))

@@ -26,7 +26,6 @@ from p2pnode.node.assembly import ByzantineWrapper
 from p2pnode.node.endings.attempt import Attempt, is_failure
 from p2pnode.node.endings.final_state import needs_model
 from p2pnode.node.endings.record import read_record
-from p2pnode.node.final_weights.own_runs import lacks_comparison
 from p2pnode.node.membership.upgrade import ended_outdated
 from p2pnode.node.runtime.build import TaskTransform, build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
@@ -140,7 +139,7 @@ def _take_runs(home: Home, config: NodeConfig, options: _Options, signals: StopS
     for place, _ in enumerate(RunSequence(home, locked=True)):
         if place:
             gc.unfreeze()  # The node of the previous run is garbage now.
-        elif options.stay and _has_ended_well(home) and not (options.compare and lacks_comparison(home)):
+        elif options.stay and _has_ended_well(home) and not (options.compare and _lacks_comparison(home)):
             break
         if ended_outdated(home):
             if not options.stay:
@@ -157,6 +156,12 @@ def _take_runs(home: Home, config: NodeConfig, options: _Options, signals: StopS
         if signals.received:
             break
     return worst
+
+
+def _lacks_comparison(home: Home) -> bool:
+    from p2pnode.node.final_weights.own_runs import lacks_comparison  # Only `--compare` loads it.
+
+    return lacks_comparison(home)
 
 
 def _has_ended_well(home: Home) -> bool:

@@ -3,6 +3,7 @@
 The module `comparison` uses these scores to tell whether joining the network helped.
 """
 
+import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -14,7 +15,6 @@ from torch import Tensor, nn
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import Interrupted
-from p2pnode.sitedata.evaluation.choice import steps_at_home
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.training.datasets.batches import call, moved
 from p2pnode.training.evaluation.scoring import judge
@@ -102,6 +102,14 @@ def optimizer_steps(genesis: Genesis) -> int:
     """Returns the number of optimizer steps that `train_alone` takes for this genesis."""
     recipe = genesis.resolved_recipe
     return recipe.gradient_steps(genesis.training.steps) * recipe.local_steps
+
+
+def steps_at_home(steps: int, *, compares: bool) -> int:
+    """Returns the length of the short training after a run of so many steps.
+
+    A quarter gains more than a sixteenth, but only a site that also trains alone has agreed to spend that time.
+    """
+    return math.ceil(steps / (4 if compares else 16))
 
 
 def shortened(genesis: Genesis, *, compares: bool) -> Genesis:

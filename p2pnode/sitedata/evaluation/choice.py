@@ -31,14 +31,6 @@ class Candidate:
     digest: str | None = None
 
 
-def steps_at_home(steps: int, *, compares: bool) -> int:
-    """Returns the length of the short training after a run of so many steps.
-
-    A quarter gains more than a sixteenth, but only a site that also trains alone has agreed to spend that time.
-    """
-    return math.ceil(steps / (4 if compares else 16))
-
-
 def choose(models: Mapping[ModelKind, Candidate]) -> ChoiceJson:
     """Returns the advice for these models, which include the joint one. All scores are of the same samples."""
     joint, take = models["joint"].tested, _best(models)

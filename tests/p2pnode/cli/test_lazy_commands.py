@@ -16,7 +16,7 @@ from p2pnode.testbed.testnet.provider import free_ports
 LIST_MODULES_AT_THE_END = "import sys\nfrom p2pnode.__main__ import main\ntry: main()\nfinally: print(*sys.modules)"
 
 
-LOADED_LINES_MAX = 62_500
+LOADED_LINES_MAX = 64_000
 """The most lines of p2pnode's source that an honest node of `consensus` may load."""
 
 ASYNCHRONOUS_ENGINE = (

@@ -20,7 +20,6 @@ from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.extensions.whereabouts import whereabouts
 from p2pnode.monitoring.activity import reminding
 from p2pnode.node.admission import keeps_privacy_ledger
-from p2pnode.node.final_weights.own_training import OwnTraining
 from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.status import Result
@@ -188,8 +187,13 @@ def _of_task(
     def rehearsed(device: str) -> Trainer:
         settings = config.model_copy(update={"device": device})
         trainer = build_trainer(home, genesis, settings, me, own, private=private)
-        at_home = OwnTraining(own, trainer, settings, stopped)
-        own.site.compare, own.site.own_models = None if own.untrained is None else at_home.compare, at_home.candidates
+        # The test data of a shared task are not the site's own, so they choose a model only on request.
+        if own.untrained is not None or not own.shared:
+            from p2pnode.node.final_weights.own_training import OwnTraining
+
+            at_home = OwnTraining(own, trainer, settings, stopped)
+            own.site.compare = None if own.untrained is None else at_home.compare
+            own.site.own_models = at_home.candidates
         own.site.calibration = partial(own.calibration, trainer.module)
         own.site.roc = partial(own.roc, trainer.module)
         trainer.notices.send_to(warnings.add)
