@@ -15,6 +15,7 @@ from p2pnode.cli import app
 from p2pnode.cli.inspect import report
 from p2pnode.defence.stages.model_judge import ModelJudge
 from p2pnode.errors import RunFailed
+from p2pnode.monitoring.members import measures
 from tests.loops import Loop, homes_for, results, started
 from tests.member_updates import named
 from tests.quotations import assert_quoted
@@ -100,8 +101,11 @@ def test_other_units_behind_batch_norm_are_named_at_the_end(tmp_path, recipe):
 
 def test_nodes_of_trimmed_report_whom_they_have_left_out_also_after_a_restart(tmp_path, model, monkeypatch):
     monkeypatch.setattr(ModelJudge, "_by_drift", lambda self, own, drifts: np.linspace(4, 0.1, len(own)))
+    blurs, agreement = set(), measures.agreement
+    monkeypatch.setattr(measures, "agreement", lambda updates, blur: blurs.add(blur) or agreement(updates, blur))
     homes = homes_for(model, tmp_path, 5, 1, rounds=6, name="trimmed", rule="judged-trimmed-mean", local_steps=10)
     before = [end["lowered"] for end in train(homes, model)]
+    assert blurs == {0.25}
     # In a step without node4's model, the last row is another member's.
     assert max((one for lowered in before for one in lowered), key=lambda one: one["rounds"])["member"] == "node4"
     for home in homes:

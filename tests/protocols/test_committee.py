@@ -221,6 +221,7 @@ EXEMPT = {
     ),
     "They bound the length of what f members can add to a sum. That is no count of members.": (
         "p2pnode/masking/opening.py Sum.byzantine_length",
+        "p2pnode/monitoring/members/account.py AccountTerms.of",
         "p2pnode/node/rounds/newton/masked.py MaskedNewtonSection._take",
         "p2pnode/sitedata/tables/regression/matrices.py ceiling",
         *(f"p2pnode/sitedata/tables/regression/defence/false_curvature.py Ridge.{one}" for one in ("begin", "follow")),

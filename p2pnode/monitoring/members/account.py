@@ -40,6 +40,9 @@ class AccountTerms:
         is_private: Whether the updates have the noise of differential privacy.
         is_defended: Whether f is above 0.
         can_spare_one: Whether the network would still tolerate its f without one member.
+        blur: How far the members' models may differ before a step, as a share of a usual update. Each node may leave
+            out other f of the gathered models, by its own judge or because they are late.
+        me: The name of this node, from whose own model it measures all updates.
     """
 
     not_compared: str | None = None
@@ -47,20 +50,32 @@ class AccountTerms:
     is_private: bool = False
     is_defended: bool = True
     can_spare_one: bool = True
+    blur: float = 0.0
+    me: str | None = None
 
     @classmethod
     def of(cls, genesis: Genesis, config: NodeConfig) -> Self:
         is_asynchronous = genesis.resolved_recipe.consensus is None
+        mixes_models = is_asynchronous and genesis.resolved_recipe.exchanges[0].what == "model"
         return cls(
             _why_not_compared(genesis, config.monitoring_time_share),
             weighs_by_length=is_asynchronous and genesis.training.average_samples is not None,
             is_private=genesis.training.privacy is not None,
             is_defended=genesis.f > 0,
             can_spare_one=_can_spare_one(genesis),
+            blur=genesis.f / genesis.committee.gather_quorum if mixes_models else 0.0,
+            me=config.name,
         )
 
     def counts(self, one: Outlier) -> bool:
-        """Returns False if the network's recipe explains this figure."""
+        """Returns False if the network's recipe explains this figure.
+
+        A node never lowers itself. If its peers do, their models lack its last update, and so they all seem to oppose
+        its next one. Where the models differ, a weight is also only an estimate, which a few long coordinates decide.
+        """
+        is_own_direction = one.member == self.me and one.trait in ("disagrees", "responds differently")
+        if self.blur and (is_own_direction or one.trait == "little weight"):
+            return False
         if self.weighs_by_length and one.trait in ("long", "short"):
             return abs(one.value) > math.log(_SIZES_APART_MAX)
         return True

@@ -92,13 +92,19 @@ class MemberBook:
                 self._figures[member].pull.add(min(pull, VALUE_MAX))
 
     def record_updates(
-        self, members: Sequence[PeerId], updates: Numbers, local_steps: Sequence[int] | None = None
+        self,
+        members: Sequence[PeerId],
+        updates: Numbers,
+        local_steps: Sequence[int] | None = None,
+        *,
+        blur: float = 0.0,
     ) -> None:
         """Records one step, unless the sample misses the few weights that change, as in a huge embedding.
 
         Args:
             updates: A row for each member, with its update at the `coordinates`.
             local_steps: Those that each member states, if the recipe lets them differ.
+            blur: See `AccountTerms`.
         """
         steps = np.array(local_steps or [1] * len(members), np.float64)
         changed = np.count_nonzero(updates, axis=1)
@@ -120,11 +126,11 @@ class MemberBook:
             if len(rows) >= MEMBERS_MIN:
                 lengths = measures.log_lengths(updates[trained], steps[trained])
                 self._add("length", [*rows], lengths, np.full(len(rows), usually_changed))
-                self._add("agreement", [*rows], *measures.agreement(updates[trained]))
+                self._add("agreement", [*rows], *measures.agreement(updates[trained], blur))
                 self._trends.add([*rows], updates[trained])
             if len(both := [member for member in rows if member in earlier]) >= MEMBERS_MIN:
                 now, then = (np.stack([each[member] for member in both]) for each in (rows, earlier))
-                self._add("response", both, *measures.response(now, then))
+                self._add("response", both, *measures.response(now, then, blur))
             if next(self._looks) % _JUDGED_EVERY == 0:
                 self._judge([*rows] if usually_changed >= SIGNS_MIN else [])
 

@@ -55,23 +55,23 @@ def log_lengths(updates: Numbers, local_steps: Numbers) -> Numbers:
     return np.asarray(unexplained.clip(-_LOG_RATIO_MAX, _LOG_RATIO_MAX))
 
 
-def agreement(updates: Numbers) -> Correlation:
+def agreement(updates: Numbers, blur: float = 0.0) -> Correlation:
     """Returns how far each update points the same way as the others.
 
     It compares the differences between neighbouring weights. A site with more samples of a class raises all weights of
     a unit together, which these differences leave out. So unlike shares of the classes matter less than wrong labels.
     """
-    return _correlation(updates[:, 1:], updates[:, :-1])
+    return _correlation(np.diff(updates), blur)
 
 
-def response(updates: Numbers, earlier: Numbers) -> Correlation:
+def response(updates: Numbers, earlier: Numbers, blur: float = 0.0) -> Correlation:
     """Returns how far each member's update has changed since an earlier step as the others' have.
 
     When the model moves, a site that lowers a loss pulls less in the direction of that move, whatever its labels are.
     So sound sites respond alike, even when they pull against each other. A site that raises a loss pulls ever more: it
     keeps winning, and its response is negative.
     """
-    return _correlation(updates, earlier)
+    return _correlation(updates - earlier, blur)
 
 
 def cosines(rows: NDArray[np.float32]) -> Numbers:
@@ -82,9 +82,21 @@ def cosines(rows: NDArray[np.float32]) -> Numbers:
     return _median(_with_others(products / np.outer(lengths, lengths)))
 
 
-def _correlation(rows: Numbers, bases: Numbers) -> Correlation:
-    """Returns the correlation of the signs of `rows - bases`."""
-    signs = ((rows > bases).view(np.int8) - (rows < bases).view(np.int8)).astype(np.float32)
+def _correlation(values: Numbers, blur: float) -> Correlation:
+    """Returns the correlation of the rows' signs, as far as it also holds without the values within the `blur`.
+
+    Most weights change little in a step. So a small difference between two members' models decides most signs.
+    """
+    plain = _of_signs(values, 0.0)
+    if not blur:
+        return plain
+    usual = np.sqrt(_median(np.einsum("ij,ij->i", values, values)) / max(values.shape[1], 1))
+    clear = _of_signs(values, blur * float(usual)).value
+    return Correlation(plain.value.clip(np.minimum(clear, 0), np.maximum(clear, 0)), plain.signs)
+
+
+def _of_signs(values: Numbers, least: float) -> Correlation:
+    signs = ((values > least).view(np.int8) - (values < -least).view(np.int8)).astype(np.float32)
     present = np.abs(signs)
     common = present @ present.T
     pairs = np.stack([signs @ signs.T / np.maximum(common, 1), common], dtype=np.float64)

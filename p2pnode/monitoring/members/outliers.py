@@ -3,7 +3,8 @@
 A member is compared with the most extreme one that remains when just under a third of the members are set aside. So
 the limits widen where sites differ much, and at most that third stands out in one way. A direction counts only if it
 opposes the others': a sound site with another optimizer or a small batch agrees far less than they do, but it agrees.
-The limits were chosen on the seeds below 30,000 of `scripts/bench diagnosis`.
+It may hardly respond at all, so chance must not explain a negative response.
+The limits were chosen on the seeds below 32,000 of `scripts/bench diagnosis`.
 """
 
 import math
@@ -49,7 +50,7 @@ class _Limit:
         is_lasting: Whether a correlation's chance part is the same in all steps. The margin then grows by two standard
             errors.
         is_noisy: Whether the steps' values scatter as widely as the figure is large. The two members must then also
-            differ by the standard error of the mean.
+            differ by the standard error of the mean, and the `ceiling` falls by two such errors.
     """
 
     measure: str
@@ -230,12 +231,14 @@ def _bound(reference: float, mean: Mean, limit: _Limit, *, is_recent: bool) -> f
     """Returns the figure below which a member with this mean stands out beside the `reference`."""
     steps = min(mean.steps, RECENT_STEPS if is_recent else _INDEPENDENT_STEPS)
     is_brief = is_recent or mean.steps < limit.steps_min
-    margin, ceiling = (limit.recent_margin, limit.recent_ceiling) if is_brief else (limit.margin, limit.ceiling)
+    error = math.sqrt(mean.variance / steps) if limit.is_noisy else 0
+    margin = limit.recent_margin if is_brief else limit.margin
+    ceiling = limit.recent_ceiling if is_brief else limit.ceiling - 2 * error
     if is_recent and mean.steps > _INDEPENDENT_STEPS and limit.late_margin is not None:
         margin = limit.late_margin
     chance = math.sqrt(max(1, RECENT_STEPS / steps))
     margin *= chance
     margin += 2 / math.sqrt(mean.signs) if limit.is_lasting else 0
     # The gap decides if all figures are near zero or negative, as among unlike sites whose model has converged.
-    gap = limit.gap + margin / 2 + (math.sqrt(mean.variance / steps) if limit.is_noisy else 0)
+    gap = limit.gap + margin / 2 + error
     return min(limit.share * reference - margin, reference - gap, ceiling * chance)

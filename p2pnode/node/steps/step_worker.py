@@ -305,7 +305,8 @@ class ComputeWorker(Worker):
             return
         exchange, members = self._recipe.exchanges[slot.exchange], [peer for peer, _ in gathered.values]
         sample = np.stack([from_wire(row, book.coordinates) for row in rows], dtype=np.float64)
-        book.record_updates(members, sample - self._sampled_model if exchange.what == "model" else sample)
+        updates = sample - self._sampled_model if exchange.what == "model" else sample
+        book.record_updates(members, updates, blur=self._account_terms.blur)
 
     def _check_own_changes(self, step: int, rows: list[WireVector], own: int, aggregate: Vector) -> None:
         """Warns if the rule drops the changes of parameters that only this site trains. It runs once in a run."""

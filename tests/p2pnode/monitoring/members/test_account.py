@@ -1,9 +1,11 @@
 """The account leaves out what the recipe explains, and says what it cannot see."""
 
+import numpy as np
 import pytest
 
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.members.account import AccountTerms, completed
+from p2pnode.monitoring.members.book import MemberBook
 from p2pnode.monitoring.members.words import findings_of, table_of
 from tests.loopback import found_network
 from tests.member_updates import account, book_of, harm, named, scaled
@@ -44,6 +46,27 @@ def test_node_whose_model_differs_from_its_peers_does_not_name_itself():
         updates[1:] += 0.3 * updates[1, ::-1] * (-1) ** step
 
     assert not named(account(book_of(offset)))
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize(("sign", "expected"), [(1, set()), (-1, {"e"})])
+def test_small_differences_between_the_models_of_trimmed_do_not_make_a_sound_member_oppose(seed, sign, expected):
+    random, book = np.random.default_rng(seed), MemberBook("abcde", 2000)
+    for _ in range(20):
+        changing = random.random(2000) < 0.1
+        updates = changing * (random.normal(size=2000) + random.normal(size=(5, 2000))) * [[1], [1], [1], [1], [sign]]
+        offsets = np.outer([0, 1, 1, 1, -1], random.normal(0, 0.03, 2000))
+        book.record_updates(range(5), updates + offsets, blur=0.25)
+    assert named(account(book, blur=0.25)).keys() == expected
+
+
+@pytest.mark.parametrize(("recipe", "is_named"), [("trimmed", False), ("consensus", True)])
+def test_own_direction_and_a_low_weight_count_only_with_a_common_model(tmp_path, recipe, is_named):
+    terms, book = terms_of(tmp_path, 5, name=recipe), book_of(scaled(-1, members=0))
+    for _ in range(20):
+        book.record_weights({0: 1.0, 1: 0.1, 2: 1.0, 3: 1.0, 4: 1.0})
+    assert [*named(account(book, blur=terms.blur, me=terms.me))] == ["node0", "node1"] * is_named
+    assert "node0" in named(account(book, blur=terms.blur, me="node2"))
 
 
 def test_lowered_weight_names_nobody_by_itself():

@@ -136,10 +136,18 @@ def test_wrong_sign_is_named_although_all_training_ends_after_five_steps():
         ("agreement", [-0.07, -0.05, 0.07, 0.08, 0.09, 0.09, 0.1], False),  # two sites with classes of their own
         ("agreement", [0.46, 0.66, 0.66, 0.67], False),  # a small batch among alike sites
         ("agreement", [-0.01, 0.10, 0.10, 0.11, 0.11], True),  # another order of the words
+        ("agreement", [0.01, 0.15, 0.16, 0.17], False),  # a sound site that hardly agrees with anybody
     ],
 )
 def test_figures_of_measured_sites_are_told_apart(measure, values, is_named):
     figures = {str(site): Figures(**{measure: Mean(one, one, 40, 40, 4000)}) for site, one in enumerate(values)}
+    assert [one.member for one in outliers(figures)] == ["0"] * is_named
+
+
+@pytest.mark.parametrize(("response", "is_named"), [(-0.01, False), (-0.03, True)])
+def test_response_counts_only_if_chance_cannot_explain_its_sign(response, is_named):
+    values = [response, 0.06, 0.06, 0.08, 0.09]
+    figures = {str(site): Figures(response=Mean(one, one, 60, 60, 4000, 0.003)) for site, one in enumerate(values)}
     assert [one.member for one in outliers(figures)] == ["0"] * is_named
 
 
