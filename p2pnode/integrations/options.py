@@ -184,7 +184,7 @@ class Run:
     def report_loss(self, loss: float | torch.Tensor, batches: int = 1) -> None:
         """Gives TensorBoard, if the run has it, a training loss that the trainer has divided by so many `batches`."""
         if os.environ.get(TENSORBOARD) and not self.network.finished:
-            self.network.report(train_loss=batches * torch.as_tensor(loss).detach().mean())
+            self.network.report(train_loss=batches * (loss.detach().mean() if isinstance(loss, torch.Tensor) else loss))
 
     def compare(self, options: Mapping[str, Finding | bool | None] | None = None) -> None:
         """Name the criteria that the network does not follow, and those of these options that have a reason."""

@@ -74,7 +74,7 @@ def test_neither_importing_p2pnode_nor_watching_a_testnet_imports_torch():
         check=True,
         env={"PYTHONPATH": ":".join(sys.path)},
     )
-    assert "'fit', 'fit_async', 'goodhart', 'predict', 'shard', 'task'" in done.stdout
+    assert "'fit', 'fit_async', 'goodhart', 'predict', 'setting', 'shard', 'task'" in done.stdout
     assert done.stdout.endswith("False\n")
     assert p2pnode.fit is fit
     with pytest.raises(AttributeError, match="no attribute 'fitt'"):

@@ -25,7 +25,17 @@ MODULES = [import_module(one.name) for one in pkgutil.iter_modules(outputs.__pat
 TYPES = {one for module in MODULES for name, one in vars(module).items() if is_typeddict(one) and name[0] != "_"}
 
 OTHER_KEYS = {"Accept", "NO_PROXY", "no_proxy", "model_step", "node", "pid", "refused", "since", "stop_after"}
-OTHER_KEYS |= {"certify", "keep_best", "level", "ready", "rollback", "score_every", "scratch_bytes"}
+OTHER_KEYS |= {
+    "attacks",
+    "byzantine",
+    "certify",
+    "keep_best",
+    "level",
+    "ready",
+    "rollback",
+    "score_every",
+    "scratch_bytes",
+}
 """The keys that readers of outputs get from other dictionaries."""
 
 

@@ -60,6 +60,7 @@ def test_rounds_read_in_order_and_report_a_change_that_the_workers_miss(tmp_path
     monkeypatch.setattr(ReadAhead, "batch", lambda ahead, t: asked.append(t) or batch(ahead, t))
     (data := Augmented(X, Y)).opened = True
     [home] = homes_for(module := net(), tmp_path)
+    home.config.write_text("compare = false\n" + home.config.read_text())  # The training at home has its own reader.
     loader, loss = DataLoader(data, 16, num_workers=1, multiprocessing_context="fork"), torch.nn.CrossEntropyLoss()
     p2pnode.fit(module, loader, loss, home.path, test=(X, Y), on_step=lambda _: setattr(data, "tensors", (-X, Y)))
     assert max(asked) == 11
