@@ -60,6 +60,7 @@ def with_earlier_report(home: Home, result: Result) -> Result:
         failure=earlier.failure or result.failure,
         scores=scored.scores,
         verdicts=scored.verdicts,
+        account=scored.account or result.account,
         samples=earlier.samples or result.samples,
         data_notes=tuple(dict.fromkeys(earlier.data_notes + result.data_notes)),
         choice=earlier.choice or result.choice,
