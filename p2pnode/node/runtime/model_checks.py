@@ -17,6 +17,8 @@ from p2pnode.updates.kernels import BLOCK, chunks
 
 AGAINST_DIVERGENCE = "lower the learning rate, check the data for NaN, and against attacks choose a robust recipe"
 
+DIVERGED_BEFORE = f"training diverged, as an earlier start of this node has found. Remedy: {AGAINST_DIVERGENCE}"
+
 UNTRAINED = (
     "nobody trained the model: it still has its initial weights. Remedy: check that the learning rate is above 0"
 )

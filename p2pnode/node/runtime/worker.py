@@ -33,6 +33,7 @@ from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 from p2pnode.node.runtime.divergence.watch import DivergenceWatch
 from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.model_checks import (
+    DIVERGED_BEFORE,
     NO_TEST_DATA,
     UNTRAINED,
     InitialModel,
@@ -48,7 +49,7 @@ from p2pnode.outputs.account import AccountJson, HarmJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
-from p2pnode.storage.homes.model_record import Ending, KeptScore
+from p2pnode.storage.homes.model_record import Ending, KeptScore, ending_of
 from p2pnode.system.json_text import finite
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
@@ -137,6 +138,9 @@ class Worker(ABC):
     _own_scores_at_end: tuple[Record, Score | None] = Record(), None
     """The site's scores on the way, and that of the final model on the same data. `_evaluate_final` sets them."""
 
+    _ending: Ending | None = None
+    """How an earlier start has ended the run, if this one begins after the last step. `_watch_from` sets it."""
+
     _last_harm: tuple[dict[int, Score] | None, HarmJson | None] = None, None
     """The scores that `harm_of` has last judged, and its answer. Hundreds of scores take too long for each status."""
 
@@ -197,6 +201,8 @@ class Worker(ABC):
     def _watch_from(self, member: AdmittedMember, checkpoint: Checkpoint | None) -> None:
         initial = _INITIAL_MODELS[self.trainer].size
         self._watch = DivergenceWatch(member.home, member.genesis, self.trainer, initial, checkpoint)
+        if checkpoint is not None and checkpoint.step >= self._steps:
+            self._ending = ending_of(member.home)
 
     @property
     @abstractmethod
@@ -398,7 +404,7 @@ class Worker(ABC):
             is_ruined=is_ruined,
             kept=better if is_ruined else self.kept_step,
         )
-        self._keeper.conclude(ending)
+        self._keeper.conclude(self._ending if self._ending is not None and self._stays_ruined else ending)
 
     def _point_to_kept_model(self) -> int | None:
         """Names the best kept model in a failure or a verdict, and returns its step, if it beats the first and last."""
@@ -415,12 +421,21 @@ class Worker(ABC):
         self.verdicts = [verdict.with_way_back(text) for verdict in self.verdicts]
         return best
 
+    @property
+    def _stays_ruined(self) -> bool:
+        """Only a finite loss clears an earlier start's divergence. A script's must be its first, as in its result."""
+        if self._ending is None or not self._ending.is_ruined or self.kept_step is not None:
+            return False
+        has_loss = self.evaluation is not None and math.isfinite(self.evaluation.loss)
+        return not has_loss or (self.trainer.scripted and self._ending.score.loss is not None)
+
     def _judge_growth(self) -> None:
         """Fails the run or adds a verdict if the weights have exploded, and then keeps the last sound model."""
         found, work = None, self.work
         if self._ends_with_last:  # An earlier best model is not ruined.
             found = self._watch.judge(self.exchanged_model, *self._own_scores_at_end)
         work.reject(found.text if found and found.fails else None)
+        work.reject(DIVERGED_BEFORE if self._stays_ruined else None)
         work.salvaged = self._watch.conclude(self.exchanged_model, in_doubt=bool(found or work.failure))
         if found and work.failure is None:
             text = ". ".join(filter(None, (found.text, work.salvaged)))

@@ -50,7 +50,7 @@ from p2pnode.protocols.steps.effects import (
 )
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.homes.kept_models import model_file
-from p2pnode.storage.homes.model_record import Ending, KeptScore, ending_of
+from p2pnode.storage.homes.model_record import Ending, KeptScore
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
 from p2pnode.training.local_step import LocalStep, aggregate_received
@@ -140,8 +140,8 @@ class ComputeWorker(Worker):
             if self._judge is not None:
                 self._judge.restore(checkpoint.tensors)
             self.model_step = self.saved_step = checkpoint.step
-        self._ending = self._earlier_ending(member.home)
         self._watch_from(member, checkpoint)
+        self._choice = self._earlier_choice(member.home)
         model = self.exchanged_model  # From a GPU, this is a copy.
         self._size = self._own_size = size_of(model)
         """These are the sizes of the last adopted model, and of the node's own model in the present step."""
@@ -152,14 +152,14 @@ class ComputeWorker(Worker):
             if checkpoint is not None:
                 self.replica.restore(checkpoint)
 
-    def _earlier_ending(self, home: Home) -> Ending | None:
+    def _earlier_choice(self, home: Home) -> Ending | None:
         """Returns how an earlier start has ended this run, unless with a divergence. That choice of a model stays.
 
         Raises:
             ConfigError: The site has gone back to a kept model, which is lost.
         """
-        ending, record = ending_of(home), self._keeper.record
-        if ending is None or ending.is_ruined or self.model_step < self._steps:
+        ending, record = self._ending, self._keeper.record
+        if ending is None or ending.is_ruined:
             return None
         if ending.went_back and ending.round not in record.scores:  # The keeper has set a damaged file aside.
             if record.ending != ending:
@@ -368,14 +368,14 @@ class ComputeWorker(Worker):
             if self._own_scores is not None and self._rescore(None if last is None else last.samples):
                 seen, last = self._score_final(), self._own_scores_at_end[1]
         step = self._way_back()
-        if self._ending is None and step is not None and self.final is not None and self.trainer.norm_layers:
+        if self._choice is None and step is not None and self.final is not None and self.trainer.norm_layers:
             # The kept models have this site's own statistics, so the pooled ones must not count against the last.
             with own_statistics(self.trainer, self.exchanged_model):
                 self._score_final()
             step, seen = self._way_back(), self._score_final()
         if step is None or self._stopped():
             return seen
-        if self._ending is None:
+        if self._choice is None:
             self._keep(self._steps, last)
         if (state := self._keeper.read(step)) is None:
             return seen
@@ -391,8 +391,8 @@ class ComputeWorker(Worker):
 
     def _way_back(self) -> int | None:
         """Returns the step of the kept model to go back to, or None if the model that was scored last stays."""
-        if self._ending is not None:  # This start may have other test data, or none.
-            return self._ending.kept
+        if self._choice is not None:  # This start may have other test data, or none.
+            return self._choice.kept
         kept, (record, last) = self._keeper.record, self._own_scores_at_end
         if self._own_scores is None or kept.best is None or kept.best == self._steps or last is None:
             return None

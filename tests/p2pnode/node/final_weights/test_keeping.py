@@ -14,6 +14,7 @@ import p2pnode
 from p2pnode.cli.inspect.site_report import site_report
 from p2pnode.cli.operate.doctor import examine
 from p2pnode.config.scoring import default_interval, interval_of_script
+from p2pnode.errors import RunFailed
 from p2pnode.monitoring.log import read_log
 from p2pnode.node.rounds.certified import final_model
 from p2pnode.storage.homes.model_record import KEPT_MAX, KeptScore, Model, ModelRecord
@@ -271,3 +272,25 @@ def test_doctor_names_each_damaged_model_and_fails_for_the_one_that_the_run_has_
     assert found() == {str(chosen): "bad", str(last): "note"}
     home.model_record.write_text("{")
     assert [*found()] == [str(home.model_record)]
+
+
+@long
+@pytest.mark.parametrize("again", [{}, {"evaluate": lambda _: {"loss": 0.01, "samples": 64}}], ids=["plain", "scores"])
+def test_diverged_run_still_exports_its_best_model_after_a_later_script_without_its_test_data(tmp_path, call, again):
+    [home] = homes_for(model := a_model(), tmp_path, rounds=16, scoring={"score_every": 2})
+    loop = Loop(model)
+
+    def train():
+        with loop.attach(home, evaluate=evaluate) as network:
+            while not network.finished:
+                if network.round == 10:
+                    loop.loss, loop.optimizer.param_groups[0]["lr"] = lambda: loop.model[2].weight.sum(), 1e5
+                loop.train()
+
+    with pytest.raises(RunFailed):
+        train()
+    best, ending = exported_loss(call, home)[0], ModelRecord.load(home).ending
+    assert (ending.is_ruined, best) == (True, pytest.approx(ModelRecord.load(home).scores[ending.kept].loss))
+    with pytest.raises(RunFailed):
+        attached_again(home, **again)
+    assert exported_loss(call, home)[0] == best
