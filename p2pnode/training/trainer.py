@@ -317,7 +317,8 @@ class Trainer:
 
     @property
     def own_tensors(self) -> dict[str, list[Tensor]]:
-        return {"personal": [*self._model.named.values()][len(self.exchanged) :]}
+        named: list[Tensor] = [*self._model.named.values()]
+        return {"personal": named[len(self.exchanged) :]}
 
     @property
     def cuts(self) -> tuple[int, ...]:

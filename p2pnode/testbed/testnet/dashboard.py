@@ -5,7 +5,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Self
+from typing import Any, Self
 
 import aiohttp
 from aiohttp import web
@@ -79,7 +79,7 @@ class TestnetDashboard:
         if (run := min((node.run for node in self._nodes if node.exit is None), default=0)) > self._run:
             self._began, self._run = now, run  # The page drops its curves when the seconds begin anew.
         seen = [_observation(node) for node in self._nodes]
-        nodes = [
+        nodes: list[dict[str, Any]] = [
             {
                 "name": node.name,
                 "honest": node.honest,
