@@ -121,6 +121,8 @@ class SiteSettingJson(TypedDict):
     """The number of steps of the run."""
     local_steps: int
     """The number of local steps in each."""
+    settings: NotRequired[str]
+    """The values that all scripts share, in words."""
 
 
 class SiteOutcomeJson(TypedDict):
@@ -136,6 +138,8 @@ class SiteOutcomeJson(TypedDict):
     """The round of the site's final model, if that was chosen by its scores."""
     choice: NotRequired[ChoiceJson | None]
     """The models that the site can take."""
+    export: NotRequired[str | None]
+    """With a `choice`, the words with the command that writes the advised model, or why no command can."""
     calibration: CalibrationJson | None
     """The calibration of the final model on the site's test rows."""
     roc: list[RocJson] | None

@@ -10,14 +10,13 @@ from p2pnode.cli.rendering.names import Names
 from p2pnode.export import contribution_words
 from p2pnode.monitoring.members.words import describe_removal, findings_of, table_of
 from p2pnode.monitoring.situation.page import figure, percent, scores_table, short
-from p2pnode.node.final_weights.own_runs import export_command
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.comparison import CalibrationJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.joining import JoiningJson
 from p2pnode.outputs.report import CertificateJson, SiteJson, WarningJson
-from p2pnode.outputs.result import PrivacyJson
+from p2pnode.outputs.result import PrivacyJson, SamplesJson
 from p2pnode.outputs.scores import ScoresJson
 from p2pnode.outputs.study import GroupJson, QuantityJson, StudyTableJson
 from p2pnode.sitedata.evaluation.comparison import format_of
@@ -168,10 +167,11 @@ def _result(site: SiteJson, joining: JoiningJson | None) -> Html:
     when = "" if scored is None else f" after {unit} {scored}"
     facts = {
         **{f"{metric} here{when}": figure(metric, value) for metric, value in metrics.items() if value is not None},
-        "samples here": samples and f"{samples['trains_on']} to train, {samples['tests_on']} to test",
+        "samples here": samples and _samples(samples),
         "calibration here": site["calibration"] and _calibration(site["calibration"]),
         "members": f"{sum(bool(one['key']) for one in site['members'])}, of which {site['f']} may be faulty",
         "training": counted(site["steps"], unit) + local_steps,
+        "settings": site.get("settings"),
         "recipe and rule": f"{site['recipe']}, {site['rule']}",
         "began": site["began"],
         "last step" if site["early_end"] else "ended": site["ended"],
@@ -194,6 +194,11 @@ def _result(site: SiteJson, joining: JoiningJson | None) -> Html:
     )
 
 
+def _samples(samples: SamplesJson) -> str:
+    """A script does not show the node its test data."""
+    return f"{samples['trains_on']} to train" + f", {samples['tests_on']} to test" * bool(samples["tests_on"])
+
+
 def _choice(site: SiteJson) -> Html:
     if (choice := site.get("choice")) is None:
         return Html()
@@ -210,9 +215,9 @@ def _choice(site: SiteJson) -> Html:
     return section(
         "choice",
         "Which model should this site take?",
-        tag("p", choice["summary"], class_="headline"),
+        tag("p", choice["summary"], class_="state"),
         html_table("choice", ["model", choice["measure"], "95 % interval", "steps at home"], rows),
-        tag("p", tag("code", export_command("HOME", choice)), f" writes it. {note}", class_="note"),
+        tag("p", with_code(f"{site.get('export')}. {note}"), class_="note"),
     )
 
 

@@ -22,6 +22,7 @@ from p2pnode.monitoring.members.words import account_in
 from p2pnode.monitoring.run_warnings import RunWarning, logged_warnings, with_result
 from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.node.endings.record import read_record
+from p2pnode.node.final_weights.own_runs import damaged_own, export_command
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.history import HistoryJson, as_history
@@ -85,6 +86,7 @@ def site_report(home: Home, estimates: EstimatesJson | None = None, last: LastSt
         site = {
             **_setting(genesis, plain),
             **_outcome(result, ending, plain),
+            "export": _export(home, result, plain),
             "early_end": early_end,
             "members": _members(genesis, result),
             "contributions": None if last else _contributions(home, genesis),
@@ -144,6 +146,7 @@ def _setting(genesis: Genesis, plain: Callable[[str], str]) -> SiteSettingJson:
         "unit": "step" if recipe.consensus is None else "round",
         "steps": training.steps,
         "local_steps": recipe.local_steps,
+        "settings": ", ".join(f"{name} = {value}" for name, value in (training.setting or {}).items()),
     }
 
 
@@ -170,6 +173,13 @@ def _outcome(result: ResultJson, ending: Ending | None, plain: Callable[[str], s
         "bytes_sent": result.get("bytes_sent"),
         "scores": result.get("scores"),
     }
+
+
+def _export(home: Home, result: ResultJson, plain: Callable[[str], str]) -> str | None:
+    if not (choice := result.get("choice")):
+        return None
+    lost = damaged_own(home).get(choice["take"])
+    return plain(lost) if lost else f"`{export_command(home, choice, 'HOME')}` writes it"
 
 
 def _early_end(home: Home, result: ResultJson, last: LastStatus | None) -> EarlyEndJson | None:
@@ -236,6 +246,8 @@ def _certificate(home: Home, genesis: Genesis, plain: Callable[[str], str]) -> C
         return None
     if not exists(home.model_certificate):
         return {"problem": "no quorum of the members signed this site's model"}
+    if not exists(home.model):
+        return {"problem": "its file is missing. Remedy: start the node again to write it anew"}
     from p2pnode.node.rounds.certified.certificate import verify_model  # it loads torch
 
     try:

@@ -23,6 +23,7 @@ from p2pnode.network.diagnosis.survey import survey
 from p2pnode.network.listener import listen
 from p2pnode.node import admission
 from p2pnode.node.endings.record import read_record
+from p2pnode.node.final_weights.own_runs import damaged_own
 from p2pnode.node.runtime.task_setup import require_trainable, site_task
 from p2pnode.node.task_code import is_name_of_script, needs_code, script_folder, starts_script
 from p2pnode.protocols.header import NETWORK_BYTES
@@ -242,6 +243,7 @@ class _Examination:
             self._find("checkpoint", "good", f"of step {checkpoint.step}")
         try:
             self.findings += damaged_models(files)
+            self.findings += [Finding.of("models", "note", text) for text in damaged_own(files).values()]
         except ConfigError as error:
             self.findings.append(Finding.of("models", "note", error))
 

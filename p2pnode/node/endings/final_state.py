@@ -14,6 +14,8 @@ from p2pnode.config.site.home import Home
 from p2pnode.legacy.formats import Format
 from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.storage.homes.home_files import write
+from p2pnode.storage.homes.kept_models import damage
+from p2pnode.storage.homes.model_record import record_of
 from p2pnode.storage.homes.run_files import about, genesis_in
 from p2pnode.storage.proposals import approved
 from p2pnode.system.json_text import dump_json
@@ -64,10 +66,12 @@ def needs_model(home: Home) -> bool:
     """Returns whether a finished home needs the user's model again, and so cannot just serve.
 
     After a change that took effect at the very end, the members sign the model anew. And a home without a final state
-    can vote for more steps only with its model.
+    can vote for more steps only with its model. A lost or damaged file of the final model is written anew.
     """
     if (genesis := genesis_in(home.genesis)) is None or genesis.is_outdated:
         return False
+    if (saved := record_of(home, strict=False).final) is not None and damage(home.model, saved):
+        return True
     if (final := FinalState.load(home)) is not None:
         return final.network != genesis.network.hex()
     return any(extends(genesis, change) for change in approved(home, lambda _path, _why: None).values())

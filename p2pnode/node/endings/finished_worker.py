@@ -95,6 +95,9 @@ class FinishedWorker(Worker):
     def finish(self, signed: Signed = lambda: None) -> None:
         """The run has its result already."""
 
+    def _check_kept_models(self) -> None:
+        """A command that reads a kept model checks it."""
+
     def _score_earlier(self, steps: int) -> None:
         """A node without its task can score nothing."""
 

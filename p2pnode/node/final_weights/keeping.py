@@ -53,11 +53,14 @@ class Keeper:
             log.warning(
                 "file unusable", file=str(home.model_record), reason="it is damaged", instead="go on", lost=lost
             )
+
+    def check_files(self) -> None:
+        """Brings the record in line with the files, which may have changed since the node's last start."""
         record = self.record
         with self._writing(record.latest or 0):
             kept = {step: model for step in record.kept if (model := self._checked(record, step)) is not None}
             if kept != record.kept or (record.unlisted and record.own is None):
-                self._with_own(record.model_copy(update={"kept": kept})).save(home)
+                self._with_own(record.model_copy(update={"kept": kept})).save(self._home)
 
     @property
     def record(self) -> ModelRecord:

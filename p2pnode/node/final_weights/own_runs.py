@@ -10,9 +10,10 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.node.task_code import needs_code
 from p2pnode.outputs.comparison import ChoiceJson, ModelKind
-from p2pnode.storage.homes.kept_models import with_model
+from p2pnode.storage.homes.kept_models import damage, with_model
 from p2pnode.storage.homes.model_record import Model
 from p2pnode.storage.homes.run_files import about, genesis_in
+from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.user_text import quoted
 
 OWN = "own_model"
@@ -35,9 +36,21 @@ def _digests(files: Home) -> dict[str, str | None]:
     return {one["model"]: one["digest"] for one in choice["models"]} if (choice := choice_in(files)) else {}
 
 
+def damaged_own(files: Home) -> dict[str, str]:
+    """Returns the cause and the remedy for each own model of the run's result whose file is missing or damaged."""
+    causes = {kind: damage(own_file(files, kind), Model(digest=one)) for kind, one in _digests(files).items() if one}
+    return {
+        kind: f"{own_file(files, kind)}: {cause}. Remedy: {_again(files)}" for kind, cause in causes.items() if cause
+    }
+
+
+def _again(files: Home) -> str:
+    return f"let `{_compare_command(Home(files.path))}` train it, while this is the home's present run"
+
+
 def lacks_comparison(home: Home) -> bool:
-    """Returns whether the home's run has a result, and the site has not trained alone for it."""
-    return bool(about(home.result)) and "alone" not in _digests(home)
+    """Returns whether the home's run has a result, and the site has not trained alone for it, or has lost a model."""
+    return bool(about(home.result)) and ("alone" not in _digests(home) or bool(damaged_own(home)))
 
 
 def own_runs_due(home: Home) -> Iterator[ModelKind]:
@@ -68,16 +81,19 @@ def with_own_model(files: Home, kind: str) -> RunHome:
     if (digest := _digests(files).get(kind)) is None:
         raise ConfigError(
             f"--kept {kind}: the result of this run has no such model",
-            remedy=f"let `{_compare_command(Home(files.path))}` train it, while this is the home's present run",
+            remedy=_again(files),
             code="kept.unknown",
         )
     return with_model(files, own_file(files, kind), Model(digest=digest))
 
 
-def export_command(home: str, choice: ChoiceJson) -> str:
-    """Returns the shell's command that writes the advised model."""
-    kept = () if choice["take"] == "joint" else ("--kept", choice["take"])
-    return shlex.join(["p2pnode", "export", home, f"{choice['take']}.safetensors", *kept])
+def export_command(files: Home, choice: ChoiceJson, home: str) -> str:
+    """Returns the shell's command that writes the advised model. It names the run, since results outlast their runs."""
+    words = ["p2pnode", "export", home, f"{choice['take']}.safetensors"]
+    with suppress(ConfigError):
+        if (genesis := genesis_in(files.genesis)) and (run := Runs(Home(files.path)).of(genesis)):
+            words += "--run", str(run.number)
+    return shlex.join(words if choice["take"] == "joint" else [*words, "--kept", choice["take"]])
 
 
 def _compare_command(home: Home) -> str:
@@ -91,7 +107,7 @@ def _compare_command(home: Home) -> str:
 
 def next_step(home: Home, choice: ChoiceJson) -> str:
     """Returns the words with the command that writes the advised model, and with the one that trains alone."""
-    words = f"`{export_command(str(home.path), choice)}` writes it"
+    words = f"`{export_command(home, choice, str(home.path))}` writes it"
     if all(one["model"] != "alone" for one in choice["models"]):
         words += f", and `{_compare_command(home)}` trains alone"
     return words

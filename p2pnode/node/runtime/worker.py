@@ -164,6 +164,7 @@ class Worker(ABC):
         history.usage.smaller_batches, history.usage.absence = self._smaller_batches, self.work.absence
         self._checkpoint, self._home = home.checkpoint, home.path
         self._keeper = Keeper(home, genesis, trainer, log, on_the_way=bool(config.evaluate_every or genesis.keep_best))
+        self._check_kept_models()
         self._network, self._first_network = genesis.network, genesis.first_network
         self._steps = genesis.training.steps
         self._config = config
@@ -285,6 +286,9 @@ class Worker(ABC):
             self._rescore(score.samples)
         with self._phases.during("journal"):
             self._keeper.keep(steps, score, networks_best)
+
+    def _check_kept_models(self) -> None:
+        self._keeper.check_files()
 
     def _rescore(self, samples: int | None) -> dict[int, Score]:
         """Makes the scores of the kept models comparable with one on so many samples; see `Keeper.rescore`."""

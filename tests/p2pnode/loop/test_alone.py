@@ -99,6 +99,8 @@ def test_site_that_contradicts_its_peers_is_told_so_and_wins_its_model_back(tmp_
     assert run("export", home.path, out, "--kept", "alone").exception.code == "home.model-damaged"
     assert run("report", home.path).exit_code == 0
     assert choice["summary"] in home.report.read_text()
+    assert "alone.safetensors: it is damaged" in home.report.read_text()
+    assert "alone.safetensors --run 1 --kept alone" in stored(home)["verdicts"][-1]["text"]
 
 
 @pytest.mark.parametrize("evaluate", [None, lambda _: None])
@@ -147,9 +149,12 @@ def test_run_compares_once_and_never_repeats_the_end_of_the_script(tmp_path):
     [home] = homes_for(classifier(), tmp_path / "net", **EXACT)
     ends = tmp_path / "ends"
     code = f"from tests.p2pnode.loop.test_alone import train; train(None); open({str(ends)!r}, 'a').write('x')"
-    for _ in range(2):
-        command = [sys.executable, "-m", "p2pnode", "run", home.path, "--compare", "--", sys.executable, "-c", code]
+    command = [sys.executable, "-m", "p2pnode", "run", home.path, "--compare", "--", sys.executable, "-c", code]
+    for lost in ([home.tuned, home.model], [home.kept / "3.safetensors"], []):
         subprocess.run(command, check=True, cwd=Path(__file__).parents[3], timeout=PATIENCE_S)
+        assert (home.tuned.exists(), home.model.exists()) == (True, True)
+        for file in lost:
+            file.unlink()
     assert ends.read_text() == "x"
     assert [one["model"] for one in stored(home)["choice"]["models"]] == ["alone", "joint", "tuned"]
 
