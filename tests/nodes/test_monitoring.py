@@ -126,7 +126,7 @@ def test_dashboard_shows_the_silent_member_as_late(tmp_path, recipe):
         async with running(tmp_path / "homes", recipe, "silent", patience=0.2) as (node, *_):
             await steps_pass(node, 4)
             async with tab(browser, address(node)) as page:
-                await page.until("document.querySelector('#late')?.textContent.includes('node4 is late')")
+                await page.until("document.querySelector('#troubles')?.textContent.includes('node4, slot')")
                 await page.until("document.querySelector('#peers').rows.length === 6")
                 return await page.js("document.querySelector('#peers').rows[5].innerText"), page.errors
 
