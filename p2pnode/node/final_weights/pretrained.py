@@ -153,6 +153,8 @@ def write_folder(
 
 def _with_words(description: Description, model: Any, module: nn.Module) -> Description:  # noqa: ANN401
     """Adds the names of the labels and the tokenizer's folder to the description of this model inside the module."""
+    if not hasattr(model, "name_or_path"):  # peft also adapts models that are not those of transformers.
+        return description
     configs, config = dict(description.configs), model.config.to_dict()
     names = label_names(config) or label_names(vars(model)) or label_names(vars(module))
     if names and len(names) == len(config.get("id2label") or ()):
