@@ -184,7 +184,7 @@ def test_commands_succeed_as_printed(name, tables, warm):
 def test_example_learns(example, folder, warm):
     lines, least = RUNS[example]
     *_, printed = map(printed_by, lines)
-    assert float(re.search(r"accuracy[ │]+([\d.]+)", printed)[1]) > least, printed
+    assert float(re.search(r"(?<! and )accuracy[ │]+([\d.]+)", printed)[1]) > least, printed
 
 
 @pytest.mark.long

@@ -441,7 +441,7 @@ class NodeRuntime:
         if own_models:
             from p2pnode.node.final_weights.own_models import with_own_models
 
-            result = with_own_models(result, own_models, self.home, self._log)
+            result = await self._threads.compute(partial(with_own_models, result, own_models, self.home, self._log))
         with suppress(DiskError):  # the log only adds to the result
             logged = await self._threads.compute(partial(logged_warnings, self.home, self._genesis))
             result = replace(result, logged=tuple(logged.found))
