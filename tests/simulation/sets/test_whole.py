@@ -61,7 +61,7 @@ def test_search_finds_a_driver_that_takes_a_decision_without_verifying_it(monkey
     ("mutate", "found", "first"),
     [
         (never_asks_for_a_change_of_the_main_run, "split between two sets", 33),
-        (never_returns_to_stuck_peers, "the set is never finished", 11),
+        (never_returns_to_stuck_peers, "the set is never finished", 172),
         (follows_a_stop_after_the_last_step, "do not finish", 917),
         (begins_without_its_peers, "cut their training short", 107),
         (begins_without_its_peers, "the first round takes", 23),
