@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import Literal
+from typing import Literal, get_args
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -22,7 +22,7 @@ _RATIOS: tuple[Literal["odds_ratio", "hazard_ratio", "rate_ratio"], ...] = "odds
 _UNITS = {"accuracy": "log-odds", "AUC": "log-odds", "C-index": "log-hazard", "deviance": "log-rate"}
 _CODES: dict[Literal["missing", "zero"], str] = {"missing": "a missing value", "zero": "0"}
 _TERMS_MAX = 30
-_KINDS: tuple[ModelKind, ...] = "alone", "joint", "tuned"
+_KINDS: tuple[ModelKind, ...] = get_args(ModelKind)
 
 
 def _shown(measure: str, *values: float | None) -> list[str]:

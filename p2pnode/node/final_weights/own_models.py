@@ -20,7 +20,7 @@ from p2pnode.node.final_weights.saving import file_content, run_metadata
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 from p2pnode.node.runtime.status import Result
-from p2pnode.outputs.comparison import OWN_VERDICTS, ModelKind
+from p2pnode.outputs.comparison import OWN_VERDICTS, ChoiceJson, ModelKind
 from p2pnode.sitedata.evaluation.choice import Candidate, candidates_of, choose, lag
 from p2pnode.sitedata.evaluation.preference import Tested
 from p2pnode.sitedata.site import data_metadata
@@ -58,11 +58,10 @@ def tested_by_script(joint: Score, other: Score) -> tuple[Tested, Tested]:
     return first, second
 
 
-def verdict_of(home: Home, models: Mapping[ModelKind, Candidate]) -> ModelVerdict | None:
-    """Returns the warning that the joint model is clearly worse at this site than one of its own."""
-    if (ahead := lag(models)) is None:
+def _verdict(home: Home, ahead: ModelKind | None, choice: ChoiceJson) -> ModelVerdict | None:
+    """Returns the warning that the joint model is clearly worse at this site than the own one that is `ahead`."""
+    if ahead is None:
         return None
-    choice = choose(models)
     found = f"{choice['summary'].removesuffix('.')}. Remedy: {next_step(home, choice)}"
     if ahead == "alone":
         return ModelVerdict("worse than alone", f"the joint model is worse here than training alone. {found}")
@@ -71,11 +70,13 @@ def verdict_of(home: Home, models: Mapping[ModelKind, Candidate]) -> ModelVerdic
 
 def with_own_models(result: Result, models: Mapping[ModelKind, Candidate], home: Home, log: Log) -> Result:
     """Returns the result with the choice among these models, and tells the site's owner."""
-    choice, verdict = choose(models), verdict_of(home, models)
-    if verdict is not None and result.privacy is None:
-        log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
-    elif result.privacy is None:  # These figures have no noise.
-        log.info("choice", advice=f"{choice['summary']} {next_step(home, choice)}")
+    choice = choose(models)
+    verdict = _verdict(home, lag(models), choice)
+    if result.privacy is None:  # These figures have no noise.
+        if verdict is None:
+            log.info("choice", advice=f"{choice['summary']} {next_step(home, choice)}")
+        else:
+            log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
     return replace(result, choice=choice, verdicts=(*result.verdicts, *filter(None, [verdict])))
 
 
@@ -85,13 +86,14 @@ def add_to_result(home: Home, kind: ModelKind, joint: Tested, own: Candidate) ->
     earlier = candidates_of(result["choice"]) if result.get("choice") else {}
     models = {name: one for name, one in earlier.items() if one.tested.measure == joint.measure}
     models |= {"joint": Candidate(joint), kind: own}
+    result["choice"] = choose(models)
     codes = [code_of("verdict", one) for one in OWN_VERDICTS]
     standing_out = findings_of(account_in(result), result["name"], finished=True).get(result["name"])
     result["verdicts"] = [one for one in result.get("verdicts", ()) if one["kind"] not in OWN_VERDICTS]
     result["findings"] = [one for one in result.get("findings", ()) if one["code"] not in codes]
-    if (verdict := verdict_of(home, models)) is not None:
+    if (verdict := _verdict(home, lag(models), result["choice"])) is not None:
         result["findings"] = [one for one in result["findings"] if not standing_out or one != standing_out.as_json()]
         result["verdicts"].append({"kind": verdict.kind, "text": verdict.text})
         result["findings"].append(Finding.of(code_of("verdict", verdict.kind), "note", verdict.text).as_json())
-    text = dump_json(result | {"choice": choose(models)}, indent=2) + "\n"
+    text = dump_json(result, indent=2) + "\n"
     replace_file(home.result, lambda fd: write_all(fd, text.encode()))
