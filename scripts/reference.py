@@ -89,7 +89,17 @@ _FOUNDERS = tuple(f"p2pnode {name}" for name in ("testnet", "invite", "next prop
 _IN_FULL = "p2pnode next propose"
 """The command whose whole description is printed. For the others, a tutorial or a how-to says the rest."""
 
+_WRITTEN_BY_COMMANDS = (ModelFingerprint, Scaling, PreviousEpoch, LeftOut, Member)
+"""Nobody edits these tables of a genesis. The page gives their keys and ranges, and links to their docstrings."""
+
 _JSON = "`--json`"
+
+_OF_THE_NODE = {
+    *("signed.recent", "approved", "runs.json", "moved", "pid", "script.pid", "proposals.json", "sound.state"),
+    *("data.json", "split.json", "cohort.json", "fit.json", "scores.safetensors", "model.json", "base.json"),
+    *("conduct", "status.json", "tally.json", "tally.recent", "work.json", "final.json"),
+}
+"""The files of a home that only p2pnode reads. The page names them, and links to their docstrings."""
 
 _OF_A_RUN = " Each run has its own."
 
@@ -122,9 +132,9 @@ def _blocks() -> Iterator[str]:
     yield "## Files"
     files = dict(_files(Home))
     yield "In a node's home:"
-    yield _list((name, text) for name, text in files.items() if not text.endswith(_OF_A_RUN))
+    yield _files_of_a_home({name: text for name, text in files.items() if not text.endswith(_OF_A_RUN)})
     yield "Each [run](runs.md) has its own of these. They move to its folder when another run begins:"
-    yield _list((name, text.removesuffix(_OF_A_RUN)) for name, text in files.items() if text.endswith(_OF_A_RUN))
+    yield _files_of_a_home({name: text for name, text in files.items() if text.endswith(_OF_A_RUN)})
     yield "In the folder of a network, beside the homes:"
     yield _list(_files(NetworkFolder))
     yield "## Metrics"
@@ -201,7 +211,8 @@ def _parameter(one: Any) -> tuple[str, str]:  # noqa: ANN401  a typer.core.Typer
     if one.param_type_name == "argument":
         return _code(str(one.metavar or one.name.upper()) + "…" * (one.nargs == -1)), _prose(one.help)
     default = "" if one.default in (None, "") or one.is_flag else f" Default: {_code(str(one.default))}."
-    may_repeat = one.multiple and one.name != "target" and "repeat" not in one.help.lower()  # Two targets are refused.
+    is_implied = "repeat" in one.help.lower() or "a list" in one.help.lower()  # The page says that of all lists.
+    may_repeat = one.multiple and one.name != "target" and not is_implied  # Two targets are refused.
     notes = " Required." * one.required + " May be repeated." * may_repeat
     return _code(one.opts[0]), _prose(one.help) + default + notes
 
@@ -220,6 +231,7 @@ def _settings(
         yield _line(settings)
     meanings = {key: _sentence(text) for key, text in documented(settings).items()}
     required = {key for key, field in settings.model_fields.items() if field.is_required()}
+    is_written = settings in _WRITTEN_BY_COMMANDS
     items, known, flags = [], [], []
     for key, field in settings.model_json_schema()["properties"].items():
         if (key, meanings[key]) in described:
@@ -229,13 +241,15 @@ def _settings(
         notes = ["required" if key in required else _default(field), _values(field)]
         remark = ", ".join(filter(None, notes))
         head = f"{_code(key)} ({remark})" if remark else _code(key)
-        if options.get(key, "").lower() == meanings[key].lower():
+        if is_written or options.get(key, "").lower() == meanings[key].lower():
             flags.append(head)
         else:
             items.append((head, meanings[key]))
     if items:
         yield _list(items)
-    if flags:
+    if is_written:
+        yield f"{_source(settings)} explains its keys: {'; '.join(flags)}."
+    elif flags:
         yield "These keys mean the same as the [options](#options-of-a-network) of their names:"
         yield "\n".join(f"- {head}" for head in flags)
     if known:
@@ -285,6 +299,18 @@ def _files(folder: type[Home] | type[NetworkFolder]) -> Iterator[tuple[str, str]
     for name, member in vars(folder).items():
         if isinstance(member, property):
             yield _code(str(getattr(paths, name))), _prose(inspect.getdoc(member) or "")
+
+
+def _files_of_a_home(files: Mapping[str, str]) -> str:
+    internal = [name for name in files if name.strip("`") in _OF_THE_NODE]
+    items = [(name, text.removesuffix(_OF_A_RUN)) for name, text in files.items() if name not in internal]
+    return _list([*items, (" ".join(internal), f"Only p2pnode reads these, and {_source(Home)} explains them.")])
+
+
+def _source(of: type) -> str:
+    """A link to the file that defines a class."""
+    file = Path(inspect.getfile(of)).relative_to(ROOT)
+    return f"[`{file.name}`](../../{file})"
 
 
 def _line(of: type) -> str:

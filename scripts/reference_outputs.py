@@ -22,7 +22,8 @@ from p2pnode.outputs.result import ResultJson
 from p2pnode.outputs.status import StatusJson
 from p2pnode.outputs.summary import HonestNodeJson, SummaryJson
 
-PAGE = Path(__file__).parents[1] / "docs" / "reference" / "keys.md"
+ROOT = Path(__file__).parents[1]
+PAGE = ROOT / "docs" / "reference" / "keys.md"
 
 OUTPUTS: dict[type, str] = {
     StatusJson: "`/status` and `p2pnode status --json`",
@@ -38,7 +39,20 @@ _HEAD = """# Keys of JSON
 
 This page lists every key of a status, a result, a history, a summary, a report and a study's estimates.
 `scripts/docs reference` writes it from the types in `p2pnode/outputs/`. A key that is marked as optional may be absent.
+It may be null if its type or its meaning says so.
 `a.b` is the key `b` of the object `a`, or of each object in the list `a`."""
+
+_FOR_VIEWS = {
+    *("MissingPeerJson", "LatePeerJson", "LinkJson", "GoodhartJson", "LimitJson"),
+    *("HistoryJson", "ExchangeJson", "StepJson", "AggregationJson"),
+    *("RecipeExchangeJson", "AttackerJson", "LeaveOneOutJson", "AlarmsJson", "PerturbationJson", "RecoveryJson"),
+    *("JoinedSiteJson", "AllRowsJson", "MeasureOnAllRowsJson"),
+    *("LeftOutJson", "RunStateJson", "OverSitesJson", "LeftOutSiteJson", "ValidationJson", "ChangeJson"),
+}
+"""Details that mainly the dashboard, a report and a testnet's printed summary read.
+
+The page names their keys, and links to their docstrings.
+"""
 
 _IN_PLACE = {
     *("WaitingJson", "LastMessageJson", "ProposalJson", "BestRoundJson", "LeftOutScoresJson", "PrivacyJson"),
@@ -91,7 +105,7 @@ def _sections() -> Iterator[str]:
         else:
             yield f"### {kind.__name__}"
             yield _summary(kind)
-        yield from _keys(kind, first_in)
+        yield from _names(kind) if kind.__name__ in _FOR_VIEWS else _keys(kind, first_in)
 
 
 def _parts(kind: object, shown: set[type]) -> Iterator[type]:
@@ -107,6 +121,18 @@ def _parts(kind: object, shown: set[type]) -> Iterator[type]:
 
 def _summary(kind: type) -> str:
     return _prose((inspect.getdoc(described_by(kind)) or "").partition("\n\nArgs:")[0])
+
+
+def _names(kind: type) -> Iterator[str]:
+    """Yield the keys of a type without their meanings, and a link to the file that has these."""
+    names = []
+    for key, hint in get_type_hints(kind).items():
+        inner = [(f"{key}.{name}", of) for part in _parts_in_place(hint) for name, of in get_type_hints(part).items()]
+        for name, of in ((key, hint), *inner):
+            section = re.search(r"\[\w+\]\((#\w+)\)", _words(of))
+            names.append(f"[`{name}`]({section[1]})" if section else f"`{name}`")
+    source = Path(inspect.getfile(described_by(kind))).relative_to(ROOT)
+    yield f"[`{source.name}`](../../{source}) explains its keys: {', '.join(names)}."
 
 
 def _keys(kind: type, first_in: dict[str, type]) -> Iterator[str]:
@@ -136,7 +162,10 @@ def _rows(kind: type) -> Iterator[tuple[str, object, str]]:
     """Yield each key of a type with its own type, and with the rest of its line."""
     described, optional = meanings(kind), vars(kind)["__optional_keys__"]
     for key, hint in get_type_hints(kind).items():
-        yield key, hint, f"({_words(hint)}{', optional' * (key in optional)}): {described[key]}"
+        words = _words(hint)
+        if re.search(r"\bnull\b", described[key]):
+            words = re.sub(r",? or null$", "", words)
+        yield key, hint, f"({words}{', optional' * (key in optional)}): {described[key]}"
 
 
 def _parts_in_place(hint: object) -> Iterator[type]:

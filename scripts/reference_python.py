@@ -43,7 +43,10 @@ def _blocks() -> Iterator[str]:
     for entry in exports:
         yield from _export(entry, described)
     yield "## Further names"
-    yield "The public members of a class are indented below it. Where it has no parentheses, you need not construct it."
+    yield (
+        "A dataclass has its arguments as attributes, and other public members are indented below their class. "
+        "You need not construct a class that has no parentheses here."
+    )
     for text, entries in further:
         yield text
         yield _code([line for entry in entries for line in _outline(entry)])
@@ -69,9 +72,16 @@ def _member(owner: object, line: str) -> str:
 
 def _outline(entry: Entry) -> Iterator[str]:
     yield _wrapped(_call(entry.line), "", "        ")
-    if entry.attributes:
-        yield _wrapped(" ".join(f".{name}" for name in entry.attributes), "    ", "    ")
+    if attributes := _further_attributes(entry):
+        yield _wrapped(" ".join(f".{name}" for name in attributes), "    ", "    ")
     yield from (f"    .{_call(line)}" for line in entry.methods)
+
+
+def _further_attributes(entry: Entry) -> list[str]:
+    """Returns the attributes of a class, except for the fields that its signature names."""
+    is_spelt_out = "(" in entry.line and is_dataclass(resolve(entry.path))
+    in_signature = re.findall(r"(?:\(|, )(\w+)", entry.line) if is_spelt_out else ()
+    return [name for name in entry.attributes if name not in in_signature]
 
 
 def _call(line: str) -> str:

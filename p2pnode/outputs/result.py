@@ -36,14 +36,14 @@ class SamplesJson(TypedDict):
 
 
 class LoweredJson(TypedDict):
-    """How the rule's memory has lowered a member's weight. That proves no attack."""
+    """How the judges have lowered a member's weight. That proves no attack."""
 
     member: str
     """The member's name."""
     factor: float
-    """The factor on its weight in the last round that it took part in."""
+    """The factor on its weight in its last round; 1 unless that was below a half."""
     rounds: int
-    """The number of rounds in which the factor was below 1."""
+    """The number of rounds in which the factor was below a half."""
     mean: float
     """The mean factor of these rounds."""
     cause: str
@@ -89,7 +89,7 @@ class ResultJson(TypedDict):
     account: AccountJson | None
     """How the members' updates compare."""
     lowered: list[LoweredJson]
-    """The present members whose weights the rule's memory has lowered in this run."""
+    """The present members whose weights the judges have lowered in this run."""
     bytes_sent: int
     """The bytes that the node sent over all links, without the overhead of TLS."""
     bytes_received: int

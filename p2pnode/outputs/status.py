@@ -232,7 +232,7 @@ class NodeStateJson(PositionJson):
     account: AccountJson
     """How the members' updates compare."""
     lowered: list[LoweredJson]
-    """The members whose weights the rule's memory has lowered in this run."""
+    """The members whose weights the judges have lowered in this run."""
     missed: list[list[int]] | None
     """The rounds that the node has skipped, as in the result."""
     miscalculations: int

@@ -266,7 +266,7 @@ class SummaryJson(TypedDict):
     account: AccountJson
     """That of an honest node which names the same members as most of them."""
     lowered: list[LoweredJson]
-    """The members whose weights the rule's memory has lowered, from the honest result that names the most."""
+    """The members whose weights the judges have lowered, from the honest result that names the most."""
     failures: list[str]
     """A sentence for each failed or missing run, and for each broken guarantee. If there is one, the exit code is 1."""
     leave_one_out: NotRequired[LeaveOneOutJson]
