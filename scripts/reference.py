@@ -250,8 +250,7 @@ def _settings(
     if is_written:
         yield f"{_source(settings)} explains its keys: {'; '.join(flags)}."
     elif flags:
-        yield "These keys mean the same as the [options](#options-of-a-network) of their names:"
-        yield "\n".join(f"- {head}" for head in flags)
+        yield f"These keys mean the same as the [options](#options-of-a-network) of their names: {'; '.join(flags)}."
     if known:
         yield f"As above: {' '.join(known)}"
 

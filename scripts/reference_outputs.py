@@ -46,7 +46,7 @@ _FOR_VIEWS = {
     *("MissingPeerJson", "LatePeerJson", "LinkJson", "GoodhartJson", "LimitJson"),
     *("HistoryJson", "ExchangeJson", "StepJson", "AggregationJson"),
     *("RecipeExchangeJson", "AttackerJson", "LeaveOneOutJson", "AlarmsJson", "PerturbationJson", "RecoveryJson"),
-    *("JoinedSiteJson", "AllRowsJson", "MeasureOnAllRowsJson"),
+    *("JoinedSiteJson", "AllRowsJson", "MeasureOnAllRowsJson", "PreferredJson", "HarmJson", "RemovalJson"),
     *("LeftOutJson", "RunStateJson", "OverSitesJson", "LeftOutSiteJson", "ValidationJson", "ChangeJson"),
 }
 """Details that mainly the dashboard, a report and a testnet's printed summary read.
