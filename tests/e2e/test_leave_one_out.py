@@ -10,7 +10,7 @@ from itertools import islice
 import pytest
 import uvloop
 
-from p2pnode.cli.inspect.site_report import site_report
+from p2pnode.cli.inspect import report
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.leave_one_out import without
@@ -202,5 +202,5 @@ def test_finished_script_gets_its_set_by_one_approval_and_keeps_its_own_results(
     assert not any("saves" in node.ends().out for node in [start("run", home.path, *script) for home in homes])
     first, second = map(models, homes)
     assert (first == second, list(first), first[""], len(set(first.values()))) == (True, ["", "a", "b"], main, 3)
-    assert "further runs" in {one["topic"] for one in site_report(homes[0])["site"]["leaves"]}
+    assert ">further runs</th>" in report.write(homes[0].path, run=1).read_text(encoding="utf-8")
     assert "has begun the runs" in start("next", "propose", "net/a", "--leave-one-out").ends(2).err

@@ -15,7 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from p2pnode.cli.failures import failure_near, failure_of
+from p2pnode.cli.failures import failure_near
 from p2pnode.cli.inspect import (
     estimates_page,
     left_out,
@@ -28,12 +28,13 @@ from p2pnode.cli.inspect import (
 )
 from p2pnode.cli.inspect.markup import Html, joined, section, tag, with_code
 from p2pnode.cli.inspect.runs import chosen_run, refuse_choice
-from p2pnode.cli.inspect.site_report import read_results, site_report, without_folders
+from p2pnode.cli.inspect.site_report import SiteRun, joining, read_results, site_result, without_folders
 from p2pnode.cli.inspect.testnet_folder import REMEDY, TestnetFolder, names_of_home
 from p2pnode.cli.rendering.left_out import expectation
 from p2pnode.cli.rendering.names import Names
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home, NetworkFolder
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.legacy.keys import present_history
@@ -44,20 +45,13 @@ from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.node.endings.record import read_record
 from p2pnode.outputs.comparison import RocJson
 from p2pnode.outputs.estimates import EstimatesJson
-from p2pnode.outputs.history import as_history
 from p2pnode.outputs.left_out import LeftOutJson
 from p2pnode.outputs.preferred import PreferredJson
 from p2pnode.outputs.report import (
-    CellJson,
-    ExperimentReportJson,
     ReportJson,
-    SiteContentJson,
-    SiteReportJson,
-    StudyJson,
-    TestnetReportJson,
 )
 from p2pnode.outputs.study import StudyTableJson
-from p2pnode.outputs.summary import NewtonJson
+from p2pnode.outputs.summary import NewtonJson, SummaryJson
 from p2pnode.sitedata.fit_record import read_fit
 from p2pnode.sitedata.study_table import ALL_SITES
 from p2pnode.storage.homes.default_run import NoMainRun, default_run
@@ -72,9 +66,9 @@ from p2pnode.system.user_text import quoted
 from p2pnode.testbed.experiments.results import FILE, Record, records_in
 from p2pnode.testbed.experiments.summary import Spread, metric_in
 
-type _Data = SiteReportJson | TestnetReportJson | ExperimentReportJson
-
 _SCRIPTS = ("draw.js", "joining.js", "scores.js", "site.js", "report.js")
+
+_FIGURES = ("mean", "worst", "loss", "honest_diameter", "reached")
 
 _ACROSS = "attack"
 """The setting for the columns, if it varies."""
@@ -84,10 +78,13 @@ _ALWAYS_SHOWN = ("recipe", "rule", _ACROSS)
 
 
 @dataclass
-class _Study:
-    """Holds the parts of a report that an author takes into a paper. The page opens with those that a run has.
+class _Report:
+    """Holds the parts of a report. The page opens with those of a study, which an author takes into a paper.
 
     Args:
+        data: what the page's scripts draw.
+        parts: the text for the places in `report.html` that only this kind of report fills.
+        first_lines, last_lines: they stand below the title, before and after the headlines of a study.
         no_estimates: the reason if a run on tables has none.
         curves: the ROC curves by the site whose test rows they are of.
         version: the version of p2pnode that ran the study, if that is known.
@@ -97,6 +94,10 @@ class _Study:
 
     genesis: Genesis | None = None
     names: Names = field(default_factory=Names)
+    data: dict[str, Any] = field(default_factory=dict)
+    parts: dict[str, str] = field(default_factory=dict)
+    first_lines: str = ""
+    last_lines: str = ""
     estimates: EstimatesJson | None = None
     no_estimates: str | None = None
     left_out: LeftOutJson | None = None
@@ -118,7 +119,7 @@ class _Study:
                 reason = str(error).partition(": ")[2] if about_home else f"the estimates cannot be shown: {error}"
                 self.no_estimates = without_folders(home)(reason)
 
-    def for_scripts(self) -> StudyJson:
+    def for_scripts(self) -> dict[str, object]:
         outcomes = self.names.outcomes
         return {
             "sites": self.names.sites,
@@ -180,8 +181,8 @@ def make(
         home = chosen_run(folder, run or _default_run(home), step)
     else:
         refuse_choice(folder, run, step)
-    data, found = _load(folder, home)
-    html = _page(data, found)
+    found = _load(folder, home)
+    html = _page(found)
     if out is not None:
         require_replaceable(out, lambda file: b": p2pnode report</title>" in head(file), "--out")
     out = out or home.result.with_name(home.report.name)
@@ -231,19 +232,17 @@ def _default_run(home: Home) -> int | None:
         ) from error
 
 
-def _load(folder: Path, home: Home) -> tuple[_Data, _Study]:
+def _load(folder: Path, home: Home) -> _Report:
     summary = NetworkFolder(folder).summary
     if exists(summary):
-        data, found = _testnet(TestnetFolder(folder))
-        data["summary"], data["histories"] = _reworded([data["summary"], data["histories"]], without_folders(home))
-        return data, found
+        return _testnet(TestnetFolder(folder))
     if exists(folder / FILE):
-        return _reworded(_experiment(folder), without_folders(home)), _Study()
+        return _Report(data=_reworded(_experiment(folder), without_folders(home)))
     if (record := read_record(home)).has_result:
         return _site(folder, home)
     genesis = genesis_in(home.genesis) if exists(home.config) and record.state != "running" else None
     if genesis is not None and (last := LastStatus.load(home, genesis)) is not None:
-        return _stopped_site(folder, home, genesis, last)
+        return _site(folder, home, last)
     if exists(home.config):
         text, remedy = "has not finished", f"run the node to its end{Runs(Home(folder)).or_finished()}"
         if (error := record.last_error) is not None:
@@ -274,80 +273,96 @@ def _reworded(value: Any, change: Callable[[str], str]) -> Any:  # noqa: ANN401 
     return change(value) if isinstance(value, str) else value
 
 
-def _site(folder: Path, home: Home) -> tuple[SiteReportJson, _Study]:
+def _site(folder: Path, home: Home, last: LastStatus | None = None) -> _Report:
+    """A run without a result has no study. Its error is for the terminal only, as it may quote the site's data."""
+    config = NodeConfig.load(home.config) if exists(home.config) else None
+    result, genesis, record = site_result(home, config, last), genesis_in(home.genesis), read_record(home)
+    run = SiteRun(home, config, result, last) if exists(home.genesis) else None
+    found = _Report(None if last else genesis, names_of_home(folder, genesis), failure=record.cause)
+    notes = () if run else result.get("data_notes", ())  # A run has them among its warnings.
+    compared = joining(result, without_folders(home, config), notes)
+    found.data = {"kind": "site", "title": result["name"], "joining": compared, "site": run and run.for_charts()}
+    if run is None:
+        found.first_lines = _failure_line(found.failure)
+        return found
+    words, state = site_page.outcome(run)
+    if last is None:
+        _read_study(found, run, Home(folder))
+    else:
+        found.stopped = words
+        if (error := record.last_error) is not None and error.message != record.cause:
+            found.stopped += f" The cause: {error.message}"
+    found.parts = {
+        "SETTING": escape(site_page.setting(run)),
+        "NOSCRIPT": "The charts, and the details of a comparison with training alone, need JavaScript.",
+        "OPENING": site_page.opening(run, found.names),
+        "CLOSING": site_page.closing(run),
+    }
+    found.last_lines = site_page.account_notice(run.account)
+    line = tag("p", tag("a", with_code(words), href="#summary-heading"), class_=f"state {state}")
+    if run.early_end:
+        found.first_lines = line
+    elif found.sections() and state != "good":  # the section with these words comes after those of the study
+        found.last_lines += line
+    return found
+
+
+def _read_study(found: _Report, run: SiteRun, whole_home: Home) -> None:
     from p2pnode.export.estimates import read_estimates
 
-    genesis = genesis_in(home.genesis)
-    found = _Study(genesis, names_of_home(folder, genesis), failure=failure_of(home))
-    found.read_estimates(lambda: read_estimates(home), home)
-    content = site_report(home, found.estimates)
-    found.table = content["study_table"]
-    found.left_out = None if genesis is None else left_out.of_homes([Home(folder)], genesis)
-    found.preferred = preferred_page.of_homes({content["title"]: Home(folder)}, genesis)
-    if genesis is not None and genesis.training.newton:
+    found.read_estimates(lambda: read_estimates(run.home), run.home)
+    found.table = study.of_site(run.home, run.genesis, run.name, found.estimates)
+    found.left_out = left_out.of_homes([whole_home], run.genesis)
+    found.preferred = preferred_page.of_homes({run.name: whole_home}, run.genesis)
+    found.version, found.curves = run.result.get("version"), {run.name: run.result.get("roc") or []}
+    if run.genesis.training.newton:
         with suppress(ConfigError):  # the section of the estimates names a damaged record
-            fit = read_fit(home, genesis).model
+            fit = read_fit(run.home, run.genesis).model
             found.newton = {"converged": fit.converged, "steps": fit.steps}
-    if site := content["site"]:
-        found.version, found.curves = site["version"], {content["title"]: site["roc"] or []}
-    return _site_data(content, found), found
 
 
-def _stopped_site(folder: Path, home: Home, genesis: Genesis, last: LastStatus) -> tuple[SiteReportJson, _Study]:
-    """A run without a result has no study. Its error is for the terminal only, as it may quote the site's data."""
-    content, record = site_report(home, last=last), read_record(home)
-    assert content["site"] is not None
-    found = _Study(names=names_of_home(folder, genesis), failure=record.cause)
-    found.stopped = site_page.outcome(content["site"])[0]
-    if (error := record.last_error) is not None and error.message != record.cause:
-        found.stopped += f" The cause: {error.message}"
-    return _site_data(content, found), found
+def _failure_line(failure: str | None) -> str:
+    if failure is None:
+        return ""
+    words = f"The run failed: {without_folders(Home(Path()))(failure).rstrip('.')}."
+    return tag("p", with_code(words), class_="state banned")
 
 
-def _site_data(content: SiteContentJson, found: _Study) -> SiteReportJson:
-    data: SiteReportJson = {
-        "kind": "site",
-        "title": content["title"],
-        "study": found.for_scripts(),
-        "joining": content["joining"],
-        "site": content["site"],
-        "study_table": found.table,
-    }
-    if found.left_out is not None:
-        data["left_out"] = found.left_out
-    return data
-
-
-def _testnet(testnet: TestnetFolder) -> tuple[TestnetReportJson, _Study]:
-    summary = testnet.summary
-    found = _Study(testnet.genesis, testnet.names(testnet.genesis), left_out=testnet.left_out())
+def _testnet(testnet: TestnetFolder) -> _Report:
+    plain = without_folders(Home(testnet.path))
+    summary: SummaryJson = _reworded(testnet.summary, plain)
+    found = _Report(testnet.genesis, testnet.names(testnet.genesis), left_out=testnet.left_out())
     found.preferred, found.failure = preferred_page.of_homes(testnet.homes, testnet.genesis), testnet.failure
     found.read_estimates(testnet.estimates, Home(testnet.path))
     found.table = study.of_testnet(testnet.path, list(testnet.homes), found.estimates)
     found.version, found.newton = summary.get("version"), summary.get("newton")
-    found.curves = {node["name"]: node.get("roc") or [] for node in summary["honest"] if node.get("calibration")}
-    if "joining" in summary and (everyone := summary["joining"].get("all")) and len(found.curves) > 1:
-        found.curves[ALL_SITES] = everyone.get("roc", [])
-    data: TestnetReportJson = {
-        "kind": "testnet",
-        "title": testnet.path.name,
-        "study": found.for_scripts(),
-        "summary": summary,
-        "kept": {run.path.name: one.round for run in testnet.runs if (one := ending_of(run)) and one.is_chosen},
-        "histories": {
-            name: as_history(present_history(read_results(home.history, REMEDY)))
-            # The report opens with the first node's view, which should reach to the end.
-            for name, home in sorted(testnet.homes.items(), key=lambda pair: not exists(pair[1].result))
-            if exists(home.history)  # a node that was killed has none
-        },
-        "study_table": found.table,
+    # The names of classes must stay those of the schema, also if they look like paths.
+    found.curves = {
+        node["name"]: node.get("roc") or [] for node in testnet.summary["honest"] if node.get("calibration")
     }
-    if found.left_out is not None:
-        data["left_out"] = found.left_out
-    return data, found
+    if "joining" in summary and (everyone := testnet.summary["joining"].get("all")) and len(found.curves) > 1:
+        found.curves[ALL_SITES] = everyone.get("roc", [])
+    histories = {
+        name: _reworded(present_history(read_results(home.history, REMEDY)), plain)
+        # The report opens with the first node's view, which should reach to the end.
+        for name, home in sorted(testnet.homes.items(), key=lambda pair: not exists(pair[1].result))
+        if exists(home.history)  # a node that was killed has none
+    }
+    kept = {run.path.name: one.round for run in testnet.runs if (one := ending_of(run)) and one.is_chosen}
+    found.data = {"kind": "testnet", "title": testnet.path.name, "summary": summary, "kept": kept}
+    found.data["histories"] = histories
+    found.first_lines = _failure_line(found.failure)
+    for one in headlines([Observation(one["name"], verdicts=one.get("verdicts") or ()) for one in summary["honest"]]):
+        found.last_lines += tag("p", with_code(f"{one['kind'].capitalize()}: {one['text']}"), class_="state late")
+    found.last_lines += site_page.account_notice(account := account_in(summary))
+    found.parts["CLOSING"] = site_page.account_section(account)
+    for name, history in islice(histories.items(), 1):
+        scores, members = history.get("scores"), history["members"]
+        found.parts["OPENING"] = site_page.scores_section(scores, name, members, None, found.names)
+    return found
 
 
-def _experiment(folder: Path) -> ExperimentReportJson:
+def _experiment(folder: Path) -> dict[str, object]:
     """The cells of the grid, each with its accuracies over the seeds."""
     records = _records(folder / FILE)
     flat = [_flat(record.trial) for record in records]
@@ -402,78 +417,40 @@ def _flat(trial: Mapping[str, object], prefix: str = "") -> dict[str, str]:
     return flat
 
 
-def _cell(down: str, column: str, records: Sequence[Record]) -> CellJson:
+def _cell(down: str, column: str, records: Sequence[Record]) -> dict[str, object]:
+    """The trials that differ only in their seed. A figure is its mean over them, with the standard deviation."""
     results = [record.outcome for record in records if record.outcome is not None]
+    spreads = {name: Spread.of([getattr(result, name) for result in results]) for name in _FIGURES}
     return {
         "down": down,
         "column": column,
         "seeds": len(results),
         "failed": len(records) - len(results),
-        "mean": _pair(Spread.of([result.mean for result in results])),
-        "worst": _pair(Spread.of([result.worst for result in results])),
         "metric": metric_in(results),
-        "loss": _pair(Spread.of([result.loss for result in results])),
-        "honest_diameter": _pair(Spread.of([result.honest_diameter for result in results])),
-        "reached": _pair(Spread.of([result.reached for result in results])),
         "curves": [result.curve for result in results],
+        **{name: None if one is None else (one.mean, one.std) for name, one in spreads.items()},
     }
 
 
-def _pair(spread: Spread | None) -> tuple[float, float | None] | None:
-    return None if spread is None else (spread.mean, spread.std)
-
-
-def _page(data: _Data, found: _Study) -> str:
+def _page(found: _Report) -> str:
     """The HTML with all data and scripts, and a policy that allows only these scripts."""
     texts = [file.read_text(encoding="utf-8") for file in (plotly_file(), *(ASSETS / name for name in _SCRIPTS))]
     hashes = " ".join(f"'sha256-{base64.b64encode(sha256(text.encode()).digest()).decode()}'" for text in texts)
     page = (ASSETS / "index.html").read_text(encoding="utf-8")
+    of_study = preferred_page.notice(found.preferred, found.names) + found.headlines()
+    data = dump_json(found.data | {"study": found.for_scripts()})
     parts = {
-        "SECTIONS": page[page.index(_section("distance")) : page.index("</main>")],
-        "TITLE": escape(data["title"]),
-        "SETTING": "",
+        "SECTIONS": page[page.index('  <section aria-labelledby="distance-heading"') : page.index("</main>")],
+        "TITLE": escape(found.data["title"]),
         "NOSCRIPT": "This report needs JavaScript.",
-        "OPENING": "",
-        "HEADLINES": preferred_page.notice(found.preferred, found.names) + found.headlines(),
-        "STUDY": (sections := found.sections()),
+        "HEADLINES": found.first_lines + of_study + found.last_lines,
+        "STUDY": found.sections(),
         "ADDS": "" if found.left_out is None else left_out_page.additions(found.left_out, found.names),
-        "CLOSING": "",
         "POLICY": f"default-src 'none'; script-src {hashes}; style-src 'unsafe-inline'; img-src data: blob:",
         "STYLE": (ASSETS / "page.css").read_text(encoding="utf-8"),
-        "DATA": dump_json(data).replace("<", "\\u003c"),  # no text can end the script element
+        "DATA": data.replace("<", "\\u003c"),  # no text can end the script element
         "SCRIPTS": "\n".join(f"<script>{text}</script>" for text in texts),
+        **found.parts,
     }
-    if data["kind"] == "testnet":
-        summary = data["summary"]
-        honest = [Observation(one["name"], verdicts=one.get("verdicts") or ()) for one in summary["honest"]]
-        for one in headlines(honest):
-            parts["HEADLINES"] += tag("p", with_code(f"{one['kind'].capitalize()}: {one['text']}"), class_="state late")
-        parts["HEADLINES"] += site_page.account_notice(account := account_in(summary))
-        for name, history in islice(data["histories"].items(), 1):
-            parts["OPENING"] = site_page.scores_section(
-                history.get("scores"), name, history["members"], None, found.names
-            )
-        parts["CLOSING"] = site_page.account_section(account)
-    if data["kind"] == "site" and (site := data["site"]):
-        parts["HEADLINES"] += site_page.account_notice(site["account"])
-        parts |= {
-            "SETTING": escape(site_page.setting(site)),
-            "NOSCRIPT": "The charts, and the details of a comparison with training alone, need JavaScript.",
-            "OPENING": site_page.opening(data["title"], site, data["joining"], found.names),
-            "CLOSING": site_page.closing(data["title"], site),
-        }
-        words, state = site_page.outcome(site)
-        line = tag("p", tag("a", with_code(words), href="#summary-heading"), class_=f"state {state}")
-        if site["early_end"]:
-            parts["HEADLINES"] = line + parts["HEADLINES"]
-        elif sections and state != "good":  # the section with these words comes after those of the study
-            parts["HEADLINES"] += line
-    elif found.failure is not None:
-        words = f"The run failed: {without_folders(Home(Path()))(found.failure).rstrip('.')}."
-        parts["HEADLINES"] = tag("p", with_code(words), class_="state banned") + parts["HEADLINES"]
     frame = (ASSETS / "report.html").read_text(encoding="utf-8")
-    return re.sub(r"@([A-Z]+)@", lambda found: parts[found[1]], frame)
-
-
-def _section(name: str) -> str:
-    return f'  <section aria-labelledby="{name}-heading"'
+    return re.sub(r"@([A-Z]+)@", lambda place: parts.get(place[1], ""), frame)

@@ -5,17 +5,19 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
 
 from p2pnode.cli.inspect.markup import Html, gap, html_table, joined, section, tag, with_code
+from p2pnode.cli.inspect.site_report import SiteRun, date
 from p2pnode.cli.inspect.study import SOURCES
 from p2pnode.cli.rendering.names import Names
+from p2pnode.config.script_settings import as_text
 from p2pnode.export import contribution_words
 from p2pnode.monitoring.members.words import describe_removal, findings_of, table_of
+from p2pnode.monitoring.run_warnings import RunWarning
 from p2pnode.monitoring.situation.page import figure, percent, scores_table, short
+from p2pnode.node.final_weights.own_runs import damaged_own, export_command
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.comparison import CalibrationJson
 from p2pnode.outputs.export import ContributionsJson
-from p2pnode.outputs.joining import JoiningJson
-from p2pnode.outputs.report import CertificateJson, SiteJson, WarningJson
 from p2pnode.outputs.result import PrivacyJson, SamplesJson
 from p2pnode.outputs.scores import ScoresJson
 from p2pnode.outputs.study import GroupJson, QuantityJson, StudyTableJson
@@ -23,8 +25,11 @@ from p2pnode.sitedata.evaluation.comparison import format_of
 from p2pnode.sitedata.evaluation.measures import number_format
 from p2pnode.sitedata.study_table import Gap, lower_of_two_values
 from p2pnode.sitedata.wording import counted
+from p2pnode.system.network_name import network_name
 
 _DASH = "–"
+
+_KEY_DIGITS = 16
 
 _OWN_NAMES = Names()
 
@@ -34,22 +39,26 @@ _ONLY_HERE = (
 )
 
 
-def setting(site: SiteJson) -> str:
+def setting(run: SiteRun) -> str:
     """The line below the title, as text."""
-    run = "" if site["left_out"] is None else f". This is the run without {site['left_out']}, and not the main run"
-    return f"Task: {site['task']}. Network: {site['network']}{run}"
+    training, left_out = run.genesis.training, run.genesis.left_out_name
+    target = None if training.data is None else training.data.target
+    task = run.plain(training.task) if target is None else f"predicting {target.name} from a table"
+    which = "" if left_out is None else f". This is the run without {left_out}, and not the main run"
+    return f"Task: {task}. Network: {network_name(run.genesis.network)}{which}"
 
 
-def opening(name: str, site: SiteJson, joining: JoiningJson | None, names: Names = _OWN_NAMES) -> Html:
-    """The result, the scores, the warnings and the site's curves, of the parts of a `site_report`."""
-    scores = scores_section(site["scores"], name, [one["name"] for one in site["members"]], site["left_out"], names)
-    return joined(_result(site, joining), _choice(site), scores, _warnings(site), _curves())
+def opening(run: SiteRun, names: Names) -> Html:
+    """The result, the scores, the warnings and the site's curves."""
+    scores = scores_section(run.result.get("scores"), run.name, [*run.counted], run.genesis.left_out_name, names)
+    charts = _charts({"own-loss": "Loss by step", "own-accuracy": "Accuracy by step"})
+    curves = section("own", "Learning at this site", charts, id="own-curves", hidden="")
+    return joined(_result(run), _choice(run), scores, _warnings(run), curves)
 
 
-def closing(name: str, site: SiteJson) -> Html:
+def closing(run: SiteRun) -> Html:
     """The members, the certificate, and what left the site."""
-    certificate = Html() if site["early_end"] else _certificate(site["certificate"])
-    return joined(_members(name, site), account_section(site["account"]), certificate, _leaves(site))
+    return joined(_members(run), account_section(run.account), "" if run.early_end else _certificate(run), _leaves(run))
 
 
 def account_notice(account: AccountJson) -> Html:
@@ -157,39 +166,42 @@ def _mean_and_deviation(mean: float | str, deviation: float | str, usual: float)
     return f"{mean:z,.{decimals}f} ({deviation:,.{decimals}f})"
 
 
-def _result(site: SiteJson, joining: JoiningJson | None) -> Html:
-    unit, samples, privacy = site["unit"], site["samples"], site["privacy"]
-    metrics = {"accuracy": site["accuracy"], "loss": site["loss"]} | dict(site["metrics"] or {})
-    if site["metrics"] and "accuracy" not in site["metrics"]:  # it only repeats the first metric, such as a C-index
+def _result(run: SiteRun) -> Html:
+    result, genesis, recipe = run.result, run.genesis, run.genesis.resolved_recipe
+    samples, privacy, calibration = result.get("samples"), result.get("privacy"), result.get("calibration")
+    named = result.get("metrics") or {}
+    metrics = {"accuracy": result.get("accuracy"), "loss": result.get("loss")} | named
+    if named and "accuracy" not in named:  # it only repeats the first metric, such as a C-index
         del metrics["accuracy"]
-    local_steps = f" of {site['local_steps']} local steps" if site["local_steps"] > 1 else ""
-    scored = site["early_end"]["scored_step"] if site["early_end"] else site["round"]
-    when = "" if scored is None else f" after {unit} {scored}"
+    local_steps = f" of {recipe.local_steps} local steps" if recipe.local_steps > 1 else ""
+    rule = "secure aggregation of bounded updates" if recipe.collusion else recipe.exchanges[0].rule
+    scored = run.early_end.scored_step if run.early_end else run.kept
+    when = "" if scored is None else f" after {run.unit} {scored}"
     facts = {
         **{f"{metric} here{when}": figure(metric, value) for metric, value in metrics.items() if value is not None},
         "samples here": samples and _samples(samples),
-        "calibration here": site["calibration"] and _calibration(site["calibration"]),
-        "members": f"{sum(bool(one['key']) for one in site['members'])}, of which {site['f']} may be faulty",
-        "training": counted(site["steps"], unit) + local_steps,
-        "settings": site.get("settings"),
-        "recipe and rule": f"{site['recipe']}, {site['rule']}",
-        "began": site["began"],
-        "last step" if site["early_end"] else "ended": site["ended"],
+        "calibration here": calibration and _calibration(calibration),
+        "members": f"{len(genesis.members)}, of which {genesis.f} may be faulty",
+        "training": counted(genesis.training.steps, run.unit) + local_steps,
+        "settings": as_text(genesis.training.setting or {}),
+        "recipe and rule": f"{recipe.name}, {rule}",
+        "began": date(result.get("first_step_at")),
+        "last step" if run.early_end else "ended": date(result.get("last_step_at")),
         "privacy spent": privacy and _spent(privacy),
     }
     pairs = (tag("div", tag("dt", term), tag("dd", text)) for term, text in facts.items() if text)
-    words, state = outcome(site)
-    lacking = contribution_words.rarely_counted(site["contributions"]) if site["contributions"] else []
-    if site["left_out"] is not None:
+    words, state = outcome(run)
+    lacking = contribution_words.rarely_counted(run.contributions) if run.contributions else []
+    if genesis.left_out is not None:
         purpose = "It voted and scored, and had no effect on this model. The network’s model is that of the main run"
-        lacking.insert(0, f"This run leaves {site['left_out']} out, as the members agreed. {purpose}")
-    remarks = [one["comparison"].get("summary") for one in (joining["sites"] if joining else ())]
+        lacking.insert(0, f"This run leaves {genesis.left_out.member} out, as the members agreed. {purpose}")
+    compared = comparison.get("summary") if isinstance(comparison := result.get("comparison"), dict) else None
     return section(
         "summary",
         "Result",
         tag("p", with_code(words), id="outcome", class_=f"state {state}"),
         tag("dl", *pairs, id="facts"),
-        *(tag("p", with_code(_sentence(text))) for text in (*remarks, *_absences(site)) if text),
+        *(tag("p", with_code(_sentence(text))) for text in (compared, *_absences(run)) if text),
         *(tag("p", _sentence(text), class_="state late") for text in lacking),
     )
 
@@ -199,12 +211,13 @@ def _samples(samples: SamplesJson) -> str:
     return f"{samples['trains_on']} to train" + f", {samples['tests_on']} to test" * bool(samples["tests_on"])
 
 
-def _choice(site: SiteJson) -> Html:
-    if (choice := site.get("choice")) is None:
+def _choice(run: SiteRun) -> Html:
+    if not (choice := run.result.get("choice")):
         return Html()
-    note = _ONLY_HERE + " The privacy budget covers neither this site's own models nor their scores." * bool(
-        site["privacy"]
-    )
+    lost = damaged_own(run.home).get(choice["take"])
+    export = run.plain(lost) if lost else f"`{export_command(run.home, choice, 'HOME')}` writes it"
+    uncovered = " The privacy budget covers neither this site's own models nor their scores."
+    note = _ONLY_HERE + uncovered * bool(run.result.get("privacy"))
     form, rows = format_of(choice["measure"]), []
     for one in choice["models"]:
         kind, is_taken = one["model"], one["model"] == choice["take"]
@@ -217,7 +230,7 @@ def _choice(site: SiteJson) -> Html:
         "Which model should this site take?",
         tag("p", choice["summary"], class_="state"),
         html_table("choice", ["model", choice["measure"], "95 % interval", "steps at home"], rows),
-        tag("p", with_code(f"{site.get('export')}. {note}"), class_="note"),
+        tag("p", with_code(f"{export}. {note}"), class_="note"),
     )
 
 
@@ -226,38 +239,37 @@ def _calibration(calibration: CalibrationJson) -> str:
     return f"{calibration['of']}: {mean['predicted']:{form}} predicted, {mean['observed']:{form}} observed"
 
 
-def outcome(site: SiteJson) -> tuple[str, str]:
+def outcome(run: SiteRun) -> tuple[str, str]:
     """The words that say how the run has ended, and the state whose colour they have."""
-    if site["failure"]:
-        return f"The run failed: {_sentence(site['failure'])}", "banned"
-    if (end := site["early_end"]) is not None:
-        place = f"{site['unit']} {end['step']} of {site['steps']}"
-        if end["state"] == "removed":
+    steps, seen = run.genesis.training.steps, run.result.get("seen")
+    if failure := run.result.get("failure"):
+        return f"The run failed: {_sentence(run.plain(failure))}", "banned"
+    if (end := run.early_end) is not None:
+        place = f"{run.unit} {end.step} of {steps}"
+        if end.state == "removed":
             return f"The members have removed this site after {place}. It has the model of that time.", "late"
-        how = {"died": "has died", "failed": "has ended with an error"}.get(end["state"], "has stopped")
-        return f"The node {how} before the end of the run. This is its last known state: {place}, {end['at']}.", "late"
-    certificate, kept, steps = site["certificate"], site["round"], site["steps"]
-    if kept is not None and site["unit"] == "step":
-        words = f"The run finished, and this site went back to its model of step {kept} of {steps}."
-    elif certificate is None:
-        words = f"The run finished with the model of step {site['seen'][-1][1] if site['seen'] else steps}."
-    elif certificate["problem"]:
+        how = {"died": "has died", "failed": "has ended with an error"}.get(end.state, "has stopped")
+        return f"The node {how} before the end of the run. This is its last known state: {place}, {end.at}.", "late"
+    if run.kept is not None and run.unit == "step":
+        words = f"The run finished, and this site went back to its model of step {run.kept} of {steps}."
+    elif run.certificate is None:
+        words = f"The run finished with the model of step {seen[-1][1] if seen else steps}."
+    elif isinstance(run.certificate, str):
         return "The run finished, but this site’s model is not certified.", "banned"
-    elif kept is None:
-        words = f"The run finished with the certified model of {site['unit']} {steps}."
+    elif run.kept is None:
+        words = f"The run finished with the certified model of {run.unit} {steps}."
     else:
-        words = f"The run finished with the certified model of round {kept}, the best of {counted(steps, 'round')}."
-    if site["warnings"]:
-        return f"{words} See {counted(len(site['warnings']), 'warning')} below.", "late"
+        words = f"The run finished with the certified model of round {run.kept}, the best of {counted(steps, 'round')}."
+    if run.warnings:
+        return f"{words} See {counted(len(run.warnings), 'warning')} below.", "late"
     return words, "good"
 
 
-def _absences(site: SiteJson) -> Iterable[str]:
-    unit, seen = site["unit"], site["seen"]
-    if site["skipped"]:
-        which = f": {in_words(site['missed'], unit)}" if site["missed"] else ""
-        yield f"This site missed {counted(site['skipped'], unit)}{which}"
-    if seen and site["round"] and site["round"] < seen[0][0]:
+def _absences(run: SiteRun) -> Iterable[str]:
+    if skipped := run.result.get("skipped"):
+        which = f": {in_words(missed, run.unit)}" if (missed := run.result.get("missed")) else ""
+        yield f"This site missed {counted(skipped, run.unit)}{which}"
+    if (seen := run.result.get("seen")) and run.kept and run.kept < seen[0][0]:
         yield f"The model is from before round {seen[0][0]}, the first that this site saw"
 
 
@@ -278,50 +290,42 @@ def scores_section(
     )
 
 
-def _warnings(site: SiteJson) -> Html:
-    def item(warning: WarningJson) -> Html:
-        step, times, text = warning["step"], warning["times"], warning["text"]
-        when = ", ".join(filter(None, [f"from {site['unit']} {step}" * bool(step), f"{times} times" * (times > 1)]))
-        words = tag("strong", warning["event"]), when and f" ({when})", with_code(_sentence(text and f": {text}"))
-        return tag("li", *words, " ", tag("code", warning["code"]))
+def _warnings(run: SiteRun) -> Html:
+    def item(one: RunWarning) -> Html:
+        when = [f"from {run.unit} {one.step}"] * bool(one.step) + [f"{one.times} times"] * (one.times > 1)
+        text = "." if one.finding.message == one.event else _sentence(f": {run.plain(one.finding.message)}")
+        words = tag("strong", one.event), f" ({', '.join(when)})" * bool(when), with_code(text)
+        return tag("li", *words, " ", tag("code", one.finding.code))
 
-    note = "" if site["warnings"] else "None."
-    if not site["all_warnings"]:
+    note = "" if run.warnings else "None."
+    if not run.all_warnings:
         note = "The node’s log does not cover the whole run, so there may have been more."
-    return section("warnings", "Warnings", tag("ul", *map(item, site["warnings"]), id="warnings"), tag("p", note))
+    return section("warnings", "Warnings", tag("ul", *map(item, run.warnings), id="warnings"), tag("p", note))
 
 
-def _curves() -> Html:
-    charts = _charts({"own-loss": "Loss by step", "own-accuracy": "Accuracy by step"})
-    return section("own", "Learning at this site", charts, id="own-curves", hidden="")
-
-
-def _members(me: str, site: SiteJson) -> Html:
-    unit, seen, signers = (
-        site["unit"],
-        site["seen"],
-        site["certificate"].get("signers") if site["certificate"] else None,
-    )
+def _members(run: SiteRun) -> Html:
+    unit, seen, record = run.unit, run.result.get("seen"), run.contributions
+    signers = None if isinstance(run.certificate, str | None) else run.certificate.signers
     total = sum(last - first + 1 for first, last in seen or ())
     of = f" of {total}" if seen and unit == "round" else ""  # a step may have several exchanges
-    record, account = site["contributions"], site["account"]
-    pulls = {one["name"]: one["pull"] for one in account["members"]}
-    gone = {one["name"]: f"removed after {unit} {one['step']}" for one in account["removed"]}
+    pulls = {one["name"]: one["pull"] for one in run.account["members"]}
+    keys = {one["name"]: f"removed after {unit} {one['step']}" for one in run.account["removed"]}
+    keys |= {one.name: tag("code", one.public_key[:_KEY_DIGITS]) for one in run.genesis.members}
     rows = [
         [
-            one["name"] + " (this site)" * (one["name"] == me) + " (left out)" * (one["name"] == site["left_out"]),
-            tag("code", one["key"]) if one["key"] else gone.get(one["name"], "it has left"),
-            f"{one['counted']}{of}",
-            *([_share_of_model(one["name"], record)] if record else []),
-            percent(pulls.get(one["name"]), 0),
-            *(["yes" if one["name"] in signers else "no"] if signers else []),
+            name + " (this site)" * (name == run.name) + " (left out)" * (name == run.genesis.left_out_name),
+            keys.get(name, "it has left"),
+            f"{count}{of}",
+            *([_share_of_model(name, record)] if record else []),
+            percent(pulls.get(name), 0),
+            *(["yes" if name in signers else "no"] if signers else []),
         ]
-        for one in site["members"]
+        for name, count in run.counted.items()
     ]
     head = ["member", "key begins with", f"{unit}s counted", *([f"share of the model’s {unit}s"] if record else [])]
     head += ["pull", *(["in the certificate"] if signers else [])]
     note = f"The counts cover only the {unit}s that this site saw" + (f": {in_words(seen, unit)}." if seen else ".")
-    if site["skipped"] or (seen and seen[0][0] > 1):
+    if run.result.get("skipped") or (seen and seen[0][0] > 1):
         note += f" It does not know who counted in the other {unit}s; the reports of its peers say that."
     if record and record["masked"]:
         note += " The masks hide the pulls: a member counted if its update was in the sum."
@@ -339,32 +343,32 @@ def _share_of_model(name: str, record: ContributionsJson) -> str:
     return percent(record["members"][name]["share"], 0) if name in record["members"] else _DASH
 
 
-def _certificate(found: CertificateJson | None) -> Html:
-    if found is None:
+def _certificate(run: SiteRun) -> Html:
+    if (found := run.certificate) is None:
         parts = [tag("p", "This network signs no final model, and its members’ models may differ slightly.")]
-    elif found["problem"]:
-        parts = [tag("p", f"The model is not certified: {_sentence(found['problem'])}", class_="state banned")]
+    elif isinstance(found, str):
+        parts = [tag("p", f"The model is not certified: {_sentence(run.plain(found))}", class_="state banned")]
     else:
-        signed = f"{', '.join(found['signers'])} signed the model. The signatures were checked for this report."
-        own = f"Not signed, as each site has its own: {', '.join(found['own'])}."
+        signed = f"{', '.join(found.signers)} signed the model. The signatures were checked for this report."
+        own = f"Not signed, as each site has its own: {', '.join(found.uncovered)}."
         check = (
             "The signatures prove who agreed on the model, not that it is good. Anyone with the genesis can check an "
             "exported copy by "
         )
         parts = [
             tag("p", signed, class_="state good"),
-            tag("p", "Its digest, which is the same at every site: ", tag("code", found["digest"])),
-            *([tag("p", own)] if found["own"] else []),
+            tag("p", "Its digest, which is the same at every site: ", tag("code", found.digest)),
+            *([tag("p", own)] if found.uncovered else []),
             tag("p", check, tag("code", "p2pnode verify-model"), ".", class_="note"),
         ]
     return section("certificate", "Certificate", tag("div", *parts, id="certificate"))
 
 
-def _leaves(site: SiteJson) -> Html:
+def _leaves(run: SiteRun) -> Html:
     note = "No sample and no code was sent. The other members received the following, unless a row names someone else."
-    if site["bytes_sent"]:
-        note += f" In all, the node sent {short(site['bytes_sent'] / 1e6)} MB."
-    rows = [[one["topic"], with_code(one["text"])] for one in site["leaves"]]
+    if sent := run.result.get("bytes_sent"):
+        note += f" In all, the node sent {short(sent / 1e6)} MB."
+    rows = [[one.topic, with_code(one.text)] for one in run.leaves]
     table = html_table("leaves", ["what", "in detail"], rows, cells="words", id="leaves")
     return section("leaves", "What left this site", tag("p", note), table)
 

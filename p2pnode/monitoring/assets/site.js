@@ -4,10 +4,9 @@
 function drawSite(name, site, named) {
   if (!site) return;
   const at = (id) => document.getElementById(id);
-  const marks = { kept: site.round, missed: site.missed };
-  if (at("scores")) drawScoreCurves(at("scores").querySelector(".pair"), site.scores, name, site.members.map((member) => member.name), marks, named);
+  const { marks, loss, accuracy, batches } = site;
+  if (at("scores")) drawScoreCurves(at("scores").querySelector(".pair"), site.scores, name, site.members, marks, named);
 
-  const { loss = [], accuracy = [], batches = [] } = site.curves ?? {};
   at("own-curves").hidden = at("own-loss").parentElement.hidden = [loss, accuracy, batches].every((points) => points.length < 2);
   at("own-accuracy").hidden = accuracy.length < 2;
   const series = [{ name: "test data", points: loss, marked: true }, { name: "last training batch", points: batches, faint: true }];

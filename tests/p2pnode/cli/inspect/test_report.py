@@ -10,10 +10,8 @@ from typer.testing import CliRunner
 
 from p2pnode import cli, compare
 from p2pnode.cli.inspect import report
-from p2pnode.outputs.report import ExperimentReportJson
 from p2pnode.testbed.experiments.results import Record
 from tests.browser import chromium, tab
-from tests.outputs import mismatches
 from tests.p2pnode.monitoring.test_history import NAMES, a_history, take, vectors
 from tests.raising import raises
 
@@ -106,7 +104,6 @@ def test_report_allows_only_its_own_scripts(tmp_path, make):
 
 def test_experiment_cells_use_the_last_valid_record_of_each_trial(tmp_path):
     result = data_of(report.write(an_experiment(tmp_path / "run")).read_text())
-    assert mismatches(result, ExperimentReportJson) == []
     assert result["across"] == "attack"
     assert result["setting"] == {"nodes": "6", "options.wire": "float32"}
     assert not any("byzantine" in cell["down"] for cell in result["cells"])  # it follows from the attack

@@ -1,6 +1,7 @@
 import asyncio
 import json
 import re
+from html import unescape
 
 import pytest
 import uvloop
@@ -8,15 +9,13 @@ from typer.testing import CliRunner
 
 from p2pnode import cli
 from p2pnode.cli.inspect import report
-from p2pnode.cli.inspect.site_report import site_report
+from p2pnode.cli.inspect.site_report import SiteRun, site_result
 from p2pnode.monitoring.log import events_in, open_log, read_log
 from p2pnode.monitoring.usage_message import Usage
 from p2pnode.node.runtime.build import build_node
-from p2pnode.outputs.report import SiteContentJson
 from tests.browser import chromium, tab
 from tests.loopback import found_network
-from tests.outputs import mismatches
-from tests.p2pnode.cli.inspect.test_report import EVIL, data_of
+from tests.p2pnode.cli.inspect.test_report import EVIL
 from tests.p2pnode.node.rounds.scores.test_scoreboard import homes_for, make, play, state, to_the_end
 from tests.running_nodes import run_all
 
@@ -41,24 +40,28 @@ def homes(tmp_path_factory):
     return homes
 
 
+def run_of(home):
+    return SiteRun(home, None, site_result(home, None), None)
+
+
 def test_every_site_has_the_same_scores_and_certificate(homes):
-    contents = [site_report(home) for home in homes]
-    assert mismatches(contents[0], SiteContentJson) == []
-    sites = [content["site"] for content in contents]
+    runs = [run_of(home) for home in homes]
     results = [json.loads(home.result.read_text()) for home in homes]
-    for site in sites:
-        assert site["scores"]["final"]["all"]["loss"] == pytest.approx(sum(one["loss"] for one in results) / 3)
-        assert site["certificate"]["digest"] == sites[0]["certificate"]["digest"]
-        assert [(one["name"], one["counted"]) for one in site["members"]] == [(f"node{i}", 4) for i in range(3)]
-        assert {"updates", "scores"} <= {one["topic"] for one in site["leaves"]}
-        assert site["all_warnings"]
+    for run in runs:
+        scores = run.for_charts()["scores"]
+        assert scores["final"]["all"]["loss"] == pytest.approx(sum(one["loss"] for one in results) / 3)
+        assert run.certificate.digest == runs[0].certificate.digest
+        assert list(run.counted.items()) == [(f"node{i}", 4) for i in range(3)]
+        assert {"updates", "scores"} <= {one.topic for one in run.leaves}
+        assert run.all_warnings
 
 
 def test_report_names_no_folder(homes):
-    data = data_of(report.write(homes[0].path).read_text())
-    assert data["site"]["warnings"][0]["text"].startswith("a.csv, (b.csv) and c.csv: 1/2 and/or <")
-    assert data["site"]["warnings"][1]["text"].startswith("file:e.csv, task:f.py, https://a.org:1/b/c.d. Remedy")
-    assert not any(part in json.dumps(data) for part in ("Secret", "Ward", "ward/", homes[0].path.parents[1].name))
+    html = report.write(homes[0].path).read_text()
+    text = unescape(html[html.index("<body") : html.index("<script>")])
+    assert ": a.csv, (b.csv) and c.csv: 1/2 and/or <" in text
+    assert ": file:e.csv, task:f.py, https://a.org:1/b/c.d. Remedy" in text
+    assert not any(part in text for part in ("Secret", "Ward", "ward/", homes[0].path.parents[1].name))
 
 
 def test_log_result_and_report_have_the_same_codes(homes):
@@ -79,10 +82,9 @@ def test_changed_model_is_not_called_certified(homes):
     model = homes[2].model
     before = model.read_bytes()
     model.write_bytes(before[:-1] + bytes([before[-1] ^ 1]))
-    problem = site_report(homes[2])["site"]["certificate"]["problem"]
+    html = report.write(homes[2].path).read_text()
     model.write_bytes(before)
-    assert problem.startswith("model.safetensors: ")
-    assert "other values than the members signed" in problem
+    assert re.search("The model is not certified: model.safetensors: [^<]*other values than the members signed", html)
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from torch.nn.functional import mse_loss
 
 import p2pnode
-from p2pnode.cli.inspect.site_report import site_report
+from p2pnode.cli.inspect.site_report import site_result
 from p2pnode.cli.operate.doctor import examine
 from p2pnode.config.scoring import default_interval, interval_of_script
 from p2pnode.errors import RunFailed
@@ -256,7 +256,7 @@ def test_views_take_the_round_and_the_score_from_the_record(tmp_path, call):
     assert f"{loss:.4f} after step {step}" in call("status", home.path)[1]
     top = call("top", home.path, "--once")[1]
     assert (f"{loss:.4f}" in top, f"scores of the kept model of step {step}" in top) == (True, True)
-    assert site_report(home)["site"]["loss"] == loss
+    assert site_result(home, None)["loss"] == loss
 
 
 @long
