@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from p2pnode.cli.console import people, print_result, print_status
+from p2pnode.cli.console import people, print_notes, print_result
 from p2pnode.config import script_settings
 from p2pnode.config.data_schema import Column
 from p2pnode.config.genesis import Genesis, Training, loopback_among_remote
@@ -111,7 +111,7 @@ def note_f(genesis: Genesis, *, of_offer: bool = False) -> None:
     """
     n = len(genesis.members)
     if note := collusion_note(genesis.f, genesis.resolved_recipe.collusion, of_offer=of_offer):
-        print_status("[yellow]note[/]", note)
+        print_notes(note)
     if genesis.f or n == 1:
         return
     enough = next((count for count in range(n, n + _MEMBERS_TRIED) if _tolerates_one(genesis, count)), None)
@@ -120,15 +120,14 @@ def note_f(genesis: Genesis, *, of_offer: bool = False) -> None:
         remedy = "With another --recipe or --rule, --f 1 tolerates one"
     if of_offer:
         remedy = "Agree only if you trust every member"
-    print_status("[yellow]note[/]", f"f = 0: a step needs every node, and one that lies can ruin the model. {remedy}")
+    print_notes(f"f = 0: a step needs every node, and one that lies can ruin the model. {remedy}")
 
 
 def note_loopback(genesis: Genesis) -> None:
     for member in loopback_among_remote(genesis):
-        print_status(
-            "[yellow]note[/]",
+        print_notes(
             f"{member.name} has only a loopback address, {member.where}, which members on other machines cannot reach. "
-            "Remedy: give it --address HOST:PORT or --relay URL",
+            "Remedy: give it --address HOST:PORT or --relay URL"
         )
 
 

@@ -49,9 +49,9 @@ def print_status(what: str, message: object) -> None:
     people.print(str(message), markup=False, highlight=False, soft_wrap=True)
 
 
-def print_findings(findings: Iterable[Finding]) -> None:
-    for one in findings:
-        print_status("[yellow]note[/]", one)
+def print_notes(*notes: object) -> None:
+    for note in notes:
+        print_status("[yellow]note[/]", note)
 
 
 def warn_of_suffix(file: Path, content: str, suffixes: Sequence[str], advice: str = "") -> None:

@@ -4,7 +4,7 @@ from typing import Annotated, TypedDict
 
 import typer
 
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import print_notes, print_status
 from p2pnode.cli.failures import failure_of, warn_of_verdicts
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
@@ -12,8 +12,8 @@ from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.node.final_weights.own_runs import OWN_KINDS, with_own_model
 from p2pnode.node.task_code import needs_code
-from p2pnode.storage.homes.kept_models import view, with_kept_model, with_model
-from p2pnode.storage.homes.model_record import BEST, KeptScore, ModelRecord, record_of
+from p2pnode.storage.homes.kept_models import damage, model_file, view, with_kept_model, with_model
+from p2pnode.storage.homes.model_record import BEST, KeptScore, Model, ModelRecord, record_of
 from p2pnode.storage.homes.run_files import NAMES, genesis_in, network_of, step_of
 
 Kept = Annotated[
@@ -35,6 +35,8 @@ class KeptJson(TypedDict):
     accuracy: float | None
     best: bool
     """Whether it has the lowest loss."""
+    damaged: bool
+    """Whether its file is missing, or is not the model that the node has saved."""
 
 
 def chosen_model(files: Home, choice: str | None, *, has_code: bool) -> Home:
@@ -84,24 +86,30 @@ def _kept_of_unfinished(files: Home, record: ModelRecord, *, has_code: bool) -> 
         return None
     if genesis.keep_best and (record.unlisted or any(score.loss is not None for score in record.scores.values())):
         text = f"this run has --keep-best, and has not finished. By this site's scores, round {record.chosen(BEST)}"
-        print_status("[yellow]note[/]", f"{text} is the best")
+        print_notes(f"{text} is the best")
         return BEST
     choice = None
     if not has_code and needs_code(genesis, NodeConfig.load(files.config)):
         text = f"this run has not finished, so this is the latest model that the home has kept, of step {latest}"
         if (saved := step_of(files.checkpoint) or 0) > latest:
             text += f". For the checkpoint of step {saved}, add --task FILE.py:NAME, where NAME makes the model"
-        print_status("[yellow]note[/]", text)
+        print_notes(text)
         choice = str(latest)
     if best is not None and best != latest:
         text = f"step {best} had {record.scores[best]}, and step {latest} {record.scores[latest]}"
-        print_status("[yellow]note[/]", f"{text}. For the former, add --kept best")
+        print_notes(f"{text}. For the former, add --kept best")
     return choice
 
 
-def kept_as_json(record: ModelRecord) -> list[KeptJson]:
+def kept_as_json(files: Home, record: ModelRecord) -> list[KeptJson]:
     return [
-        {"step": step, "loss": score.loss, "accuracy": score.accuracy, "best": step == record.best}
+        {
+            "step": step,
+            "loss": score.loss,
+            "accuracy": score.accuracy,
+            "best": step == record.best,
+            "damaged": damage(model_file(files, step), record.kept.get(step, Model())) is not None,
+        }
         for step, score in record.scores.items()
     ]
 
@@ -109,5 +117,6 @@ def kept_as_json(record: ModelRecord) -> list[KeptJson]:
 def kept_in_words(kept: list[KeptJson]) -> str:
     return ", ".join(
         KeptScore(loss=one["loss"], accuracy=one["accuracy"]).described(one["step"], is_best=one["best"])
+        + " (damaged)" * one["damaged"]
         for one in kept
     )

@@ -1,12 +1,7 @@
 """Prints the scores of a network's common model."""
 
-from collections.abc import Sequence
-
-from p2pnode.cli.console import print_status
-from p2pnode.outputs.preferred import VERDICT_CODE
 from p2pnode.outputs.scores import ScoresJson
-from p2pnode.outputs.summary import HonestNodeJson
-from p2pnode.sitedata.wording import counted, listed
+from p2pnode.sitedata.wording import counted
 
 
 def lines(scores: ScoresJson | None) -> dict[str, str]:
@@ -29,15 +24,3 @@ def lines(scores: ScoresJson | None) -> dict[str, str]:
             f"training ended after round {scores['stopped_after'] + 1}, as the scores no longer improved"
         )
     return found
-
-
-def print_verdicts(nodes: Sequence[HonestNodeJson]) -> None:
-    """One of each kind, with the sites that came to it. A preferred model opens the summary instead."""
-    found: dict[str, list[tuple[str, str]]] = {}
-    for node in nodes:
-        for one in node.get("findings") or ():
-            if one["code"].startswith("verdict.") and one["code"] != VERDICT_CODE:
-                found.setdefault(one["code"], []).append((node["name"], f"{one['message']} [{one['code']}]"))
-    for (name, text), *others in found.values():
-        likewise = f". Likewise {listed([other for other, _ in others])}" if others else ""
-        print_status("[bold yellow]verdict[/]", f"{name}: {text}{likewise}")

@@ -5,18 +5,16 @@ name and no unsigned statement decides which member a model leaves out, or to wh
 """
 
 from collections import Counter
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.export import set_files
 from p2pnode.export.checked_contributions import checked_contributions
-from p2pnode.export.contributions import Contributions
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, Verified, beside, verify_model
-from p2pnode.outputs.export import CheckedSetJson
+from p2pnode.outputs.export import ContributionsJson
 from p2pnode.sitedata.wording import listed
-from p2pnode.system.json_text import finite
 
 
 @dataclass(frozen=True)
@@ -37,21 +35,20 @@ class CheckedSet:
     valid: dict[str, Verified]
     missing: list[str]
     false: list[str]
-    records: dict[str, Contributions] = field(default_factory=dict)
+    records: dict[str, ContributionsJson]
 
     @property
     def complete(self) -> bool:
         """Returns whether the set has a valid model without each member, and no other model."""
         return not (self.missing or self.false)
 
-    def as_json(self) -> CheckedSetJson:
+    def as_json(self) -> dict[str, object]:
         """Returns the result as `verify-model --json` prints it."""
-        records = {name: record.as_json() for name, record in self.records.items()}
         return {
             "folder": str(self.folder),
             "members": self.members,
             "valid": {
-                name: finite(asdict(one) | {"contributions": records.get(name)}) for name, one in self.valid.items()
+                name: asdict(one) | {"contributions": self.records.get(name)} for name, one in self.valid.items()
             },
             "missing": self.missing,
             "false": self.false,
@@ -110,7 +107,7 @@ def checked_set(model: Path, genesis: Genesis, certificate: Path | None = None) 
             false.append(f"{places[name]}: it is of a set with {steps} planned steps, and others have {usual}")
     false += [f"{path}: the set has no place for it" for path in found if path not in places.values()]
     missing = [name for name, path in places.items() if path not in found]
-    stated = {name: record for name, record in records.items() if record is not None and name in valid}
+    stated = {name: record.as_json() for name, record in records.items() if record is not None and name in valid}
     return CheckedSet(set_files.set_beside(model), list(places), valid, missing, false, stated)
 
 

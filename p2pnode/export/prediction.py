@@ -3,7 +3,6 @@
 import os
 import warnings
 from collections.abc import Callable, Mapping
-from dataclasses import asdict
 from pathlib import Path
 from typing import get_args
 
@@ -22,7 +21,6 @@ from p2pnode.node.rounds.certified.certificate import verify_model
 from p2pnode.node.rounds.certified.unsigned_parts import remarks
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.system.files import exists
-from p2pnode.system.json_text import finite
 from p2pnode.system.user_text import quoted
 from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.parameters import weights
@@ -118,7 +116,7 @@ def _verify(path: Path, genesis: Genesis) -> None:
     """Verifies a model and its set, and warns of the unsigned parts. The loader checks what a folder lacks."""
     main, others = verify_model(path, genesis), checked_set(path, genesis)
     others.require_complete()
-    for remark in remarks(finite(asdict(model)) for model in (main, *others.valid.values())):
+    for remark in remarks([main, *others.valid.values()]):
         if remark.label == "unsigned":
             warnings.warn(f"{path}: these unsigned parts can change answers and alarms: {remark}", stacklevel=3)
 

@@ -1,8 +1,14 @@
 """Puts a set of models that each leave one site out into words, for the terminal."""
 
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
 from p2pnode.export import contribution_words
 from p2pnode.node.rounds.certified.unsigned_parts import remarks
-from p2pnode.outputs.export import CheckedSetJson, ExportedSetJson, UncheckedSetJson
+from p2pnode.outputs.export import ExportedSetJson
+
+if TYPE_CHECKING:
+    from p2pnode.export.checked_set import CheckedSet
 
 
 def not_the_networks(member: str) -> str:
@@ -15,9 +21,8 @@ def left_out_line(member: str | None) -> str:
     return "" if member is None else f"\nleft out {member}: {not_the_networks(member)}"
 
 
-def failure_lines(found: ExportedSetJson | CheckedSetJson | None) -> str:
+def failure_lines(failures: Mapping[str, str]) -> str:
     """Returns a line for each model of a set whose run has failed."""
-    failures = {} if found is None else found.get("failures", {})
     return "".join(f"\nwarning  the run without {name} has failed: {failure}" for name, failure in failures.items())
 
 
@@ -41,27 +46,23 @@ def after_export(found: ExportedSetJson | None) -> str:
     return "".join(f"\n{line}" for line in lines)
 
 
-def after_verification(found: CheckedSetJson | UncheckedSetJson | None) -> str:
-    """Returns the lines that `verify-model` adds for the entry `set` of its result."""
-    if found is None:
-        return ""
-    if found["checked"] is False:
-        return "\nset      not checked, because of --no-set; nothing here shows that this model's answers have support"
-    valid, members = found["valid"], found["members"]
-    if found["complete"]:
-        steps = next(iter(valid.values()))["planned_steps"]
+def after_verification(found: CheckedSet, failures: Mapping[str, str]) -> str:
+    """Returns the lines that `verify-model` adds for a set, of whose runs some may have these failures."""
+    valid, members = found.valid, found.members
+    if found.complete:
+        steps = next(iter(valid.values())).planned_steps
         lines = [
-            f"set      complete: {found['folder']} has a certified model without each of {', '.join(members)}. All "
+            f"set      complete: {found.folder} has a certified model without each of {', '.join(members)}. All "
             f"belong to this model, and have {steps} planned steps"
         ]
     else:
         lines = [
-            f"set      {'false' if found['false'] else 'incomplete'}: {len(valid)} of the {len(members)} models that "
+            f"set      {'false' if found.false else 'incomplete'}: {len(valid)} of the {len(members)} models that "
             f"each leave a site out are valid{', those without ' * bool(valid)}{', '.join(valid)}"
         ]
-    if found["missing"]:
-        lines.append(f"missing  without {', '.join(found['missing'])}")
-    lines += [f"false    {problem}" for problem in found["false"]]
+    if found.missing:
+        lines.append(f"missing  without {', '.join(found.missing)}")
+    lines += [f"false    {problem}" for problem in found.false]
     lines += [f"{remark.label:<8} in the set, {remark}" for remark in remarks(valid.values())]
-    counted = contribution_words.of_set({name: one["contributions"] for name, one in valid.items()})
-    return "".join(f"\n{line}" for line in lines) + failure_lines(found) + counted
+    counted = contribution_words.of_set({name: found.records.get(name) for name in valid})
+    return "".join(f"\n{line}" for line in lines) + failure_lines(failures) + counted

@@ -1,6 +1,6 @@
-"""The types of what `export`, `verify-model` and `evaluate` print with `--json`."""
+"""The types of what `export` and `evaluate` print with `--json`."""
 
-from typing import Literal, NotRequired, TypedDict, final
+from typing import Literal, NotRequired, TypedDict
 
 
 class MemberPartJson(TypedDict):
@@ -155,56 +155,6 @@ class OnnxExportJson(ModelJson, RecordedJson):
     """Whether that export has a certificate."""
     set: NotRequired[None]
     """Null if the run has a set, because an ONNX file has none."""
-
-
-class VerifiedJson(TypedDict):
-    """`p2pnode.node.rounds.certified.certificate.Verified` as JSON."""
-
-    model: str
-    digest: str
-    network: str
-    task: str
-    step: int
-    members: int
-    signers: list[str]
-    uncovered: list[str]
-    part: str
-    adapter: bool
-    unsigned_files: list[str]
-    absent: list[str]
-    left_out: str | None
-    main_network: str | None
-    planned_steps: int | None
-    unsigned_metadata: list[str]
-
-
-class SetModelJson(VerifiedJson):
-    """A valid model of a set."""
-
-    contributions: ContributionsJson | None
-    """Whose data the model has; null if its record is missing."""
-
-
-@final
-class CheckedSetJson(TypedDict):
-    """The fields of a `CheckedSet`, and whether it is complete."""
-
-    folder: str
-    members: list[str]
-    valid: dict[str, SetModelJson]
-    missing: list[str]
-    false: list[str]
-    checked: Literal[True]
-    complete: bool
-    failures: NotRequired[dict[str, str]]
-    """As in the export of a set, as far as a home at hand shows them."""
-
-
-@final
-class UncheckedSetJson(TypedDict):
-    """A set that `--no-set` has kept from being checked."""
-
-    checked: Literal[False]
 
 
 class MeasuredJson(FailureJson):

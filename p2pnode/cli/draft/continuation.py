@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 import blake3
 import typer
 
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import print_notes, print_status
 from p2pnode.cli.draft.drafting import Draft
 from p2pnode.cli.draft.start_file import ANEW, Misfit, misfits, trained_on
 from p2pnode.cli.failures import failure_of, warn_of_verdicts
@@ -226,7 +226,7 @@ def trained_start(home: Home, chosen: Choices, *, continued: bool, kept: str | N
     assert run is not None
     if index.own:
         text = f"weights that are not exchanged, such as {index.own[0]}, begin with their initial values again"
-        print_status("[yellow]note[/]", text)
+        print_notes(text)
     return Kept.of(run, index, step)
 
 
@@ -404,9 +404,9 @@ def _inherited_start(home: Home, present: Genesis, task: str) -> Path | None:
     if training.model is None:
         return None
     if training.scaling is not None or is_continued(home.start):
-        print_status("[yellow]note[/]", "this run begins untrained. To begin with the last model, add --continue")
+        print_notes("this run begins untrained. To begin with the last model, add --continue")
     elif task in registry.known() and not _is_drawn(home.start):
-        print_status("[yellow]note[/]", "this run begins with the same initial weights as the present one")
+        print_notes("this run begins with the same initial weights as the present one")
         return home.start
     return None
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import print_notes, print_status
 from p2pnode.cli.flags import Repeated
 from p2pnode.cli.options import names
 from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema, is_of_tables
@@ -242,8 +242,7 @@ def inferred_schema(tables: Sequence[Path], layout: Layout) -> DataSchema:
         if tables and _lists_columns(layout.target, tables[0], header, layout.encoding):
             raise _several_targets(layout.target) from None
         raise
-    for note in notes:
-        print_status("[yellow]note[/]", note)
+    print_notes(*notes)
     return schema.with_model(layout.model)
 
 
@@ -298,8 +297,7 @@ def _note_rare_values(schema: DataSchema, data: Data) -> None:
     from p2pnode.sitedata.tables.schema.sharing import exceptions
 
     if data.table and any(column.categories for column in schema.row_columns):
-        for note in exceptions(schema, [open_table(path, schema, data.decimal, data.encoding) for path in data.table]):
-            print_status("[yellow]note[/]", note)
+        print_notes(*exceptions(schema, [open_table(path, schema, data.decimal, data.encoding) for path in data.table]))
 
 
 def _files(data: Data) -> list[tuple[Path, Path | None]]:
@@ -327,7 +325,7 @@ def plan_tables(
 
     _refuse(data, ("classes",), "the target of a table has the classes")
     if data.standardize:
-        print_status("[yellow]note[/]", "--standardize: it has no effect, as the schema scales tables")
+        print_notes("--standardize: it has no effect, as the schema scales tables")
     if schema is not None and schema.target is None:
         raise ConfigError(
             f"{data.schema}: no [target]",
@@ -412,7 +410,7 @@ def _private_statistics(
         if 2 * len(hidden) > len(found) or any(one not in schema.columns for one in hidden):
             raise ConfigError(f"{text}, so they get no scale", remedy=remedy, code="privacy.unscaled")
         text += ", so the model will not use them"
-        print_status("[yellow]note[/]", Finding("privacy.unscaled", "note", text, remedy))
+        print_notes(Finding("privacy.unscaled", "note", text, remedy))
     return Scaler(*zip(*(one or (0.0, MAGNITUDE_MAX) for one in found), strict=True)), noise
 
 

@@ -5,14 +5,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pnode.cli.console import print_findings, print_status
+from p2pnode.cli.console import print_notes, print_status
 from p2pnode.cli.draft import scripts, start_file
 from p2pnode.cli.draft.data_options import Data, DataPlan, given_schema, plan_own_data, plan_tables
 from p2pnode.config.alternatives import require_enough_members
 from p2pnode.config.data_schema import DataSchema, is_of_tables
 from p2pnode.config.draft import genesis_values, with_facts
 from p2pnode.config.identity.keys import NodeKey
-from p2pnode.config.settings.declaration import Choices, Facts, Tell
+from p2pnode.config.settings.declaration import Choices, Facts
 from p2pnode.config.settings.defaults import note_weights_of_newton, takes_newton
 from p2pnode.errors import ConfigError, DiskError, P2PNodeError
 from p2pnode.extensions.user_code import is_code_reference
@@ -74,7 +74,6 @@ def draft_network(
     parameters: int | None = None,
     near: Path | None = None,
     script_dir: str | None = None,
-    tell: Tell = lambda note: print_findings([note]),
 ) -> Draft:
     """Draft the network of a script, a task or tables, and print what its owner should know.
 
@@ -86,7 +85,6 @@ def draft_network(
         parameters: the size of a model that a forecast takes in place of the built-in task's.
         near: where the initial weights will go. Until then they wait on that disk.
         script_dir: the folder in which the script starts; by default the present one.
-        tell: takes each note on the settings.
 
     Raises:
         ConfigError: if options conflict, the code fails, or a table does not fit.
@@ -129,18 +127,18 @@ def draft_network(
     if plan.schema is not None and (plan.schema.columns or plan.schema.classes or plan.schema.statistics):
         print_status("[bold]shared[/]", disclosure(plan.schema, kept=_keeps_statistics(spec)))
     if chosen.start is not None and chosen.privacy is not None:
-        print_status("[yellow]note[/]", "this run's noise does not protect the data behind the initial weights")
+        print_notes("this run's noise does not protect the data behind the initial weights")
     if spec is not None and spec.personal and chosen.start is not None:
-        print_status("[yellow]note[/]", "personal layers begin with the values that each site's own code gives them")
+        print_notes("personal layers begin with the values that each site's own code gives them")
     facts = replace(facts, schema=plan.schema, rows=plan.rows, class_counts=plan.class_counts)
     if chosen.privacy is not None and (sites := sites if trial is None else trial.nodes):
         facts = replace(facts, sites=sites, spent=spent, samples=_samples(chosen, plan, sites))
     facts = replace(facts, expected_members=facts.members or sites)
-    values = _values(chosen, facts, spec, plan, tell)
+    values = _values(chosen, facts, spec, plan)
     if founds or trial is not None:
         require_enough_members(with_facts(chosen, _of_spec(facts, spec)), sites if trial is None else trial.nodes, f)
     if spec is not None and (note := _public_note(spec, public=chosen.public_weights, travels=trial is None)):
-        print_status("[yellow]note[/]", note)
+        print_notes(note)
     if spec is None and not plan.is_of_tables and (spec := _plugin_spec(chosen, near)) is not None:
         values["training"]["model"] = spec.model
     if trial is None and spec is not None:
@@ -155,16 +153,14 @@ def _note_frozen(presumed: Sequence[str], sent: Sequence[str]) -> None:
         return f"{names[0]} and {len(names) - 1} more" if names[1:] else names[0]
 
     if presumed:
-        print_status(
-            "[yellow]note[/]",
+        print_notes(
             "large frozen weights do not travel, though they are in no safetensors file that was found: "
             f"{listed(presumed)}. Each site must load them from a copy of your file. Computed ones may differ on other "
-            "processors",
+            "processors"
         )
     if sent:
-        print_status(
-            "[yellow]note[/]",
-            f"all members get these frozen weights, since no safetensors file that was found has them: {listed(sent)}",
+        print_notes(
+            f"all members get these frozen weights, since no safetensors file that was found has them: {listed(sent)}"
         )
 
 
@@ -231,11 +227,10 @@ def _plugin_spec(chosen: Choices, near: Path | None) -> TaskSpec | None:
     except DiskError:
         raise
     except Exception as error:  # whatever the plug-in raises: its data may be on the members' machines only
-        print_status(
-            "[yellow]note[/]",
+        print_notes(
             f"{chosen.task} does not build here ({error.text if isinstance(error, P2PNodeError) else error!r}), so its "
             "initial weights do not travel, and may differ between processors. Remedy: create the network on a "
-            "machine that has the task's data",
+            "machine that has the task's data"
         )
         return None
 
@@ -250,7 +245,7 @@ def _described(chosen: Choices, near: Path | None) -> TaskSpec:
     )
 
 
-def _values(chosen: Choices, facts: Facts, spec: TaskSpec | None, plan: DataPlan, tell: Tell) -> dict[str, Any]:
+def _values(chosen: Choices, facts: Facts, spec: TaskSpec | None, plan: DataPlan) -> dict[str, Any]:
     facts = replace(facts, coded=spec is not None and not plan.is_of_tables)
     chosen = with_facts(chosen, _of_spec(facts, spec))
     facts = chosen.facts
@@ -261,9 +256,9 @@ def _values(chosen: Choices, facts: Facts, spec: TaskSpec | None, plan: DataPlan
         from p2pnode.sitedata.tables.model import layer_sizes  # it loads Arrow
 
         assert plan.schema is not None
-        chosen |= {"newton": takes_newton(chosen, tell)}
+        chosen |= {"newton": takes_newton(chosen, print_notes)}
         if chosen.newton:
-            note_weights_of_newton(chosen, tell)
+            note_weights_of_newton(chosen, print_notes)
             if not chosen.secure_aggregation:
                 require_answers(plan.doubts)
                 print_status("[bold]shared[/]", _SUMS)
@@ -280,7 +275,7 @@ def _values(chosen: Choices, facts: Facts, spec: TaskSpec | None, plan: DataPlan
         if note.check == "shared":
             print_status("[bold]shared[/]", note.text)
         else:
-            tell(note)
+            print_notes(note)
     if chosen.newton:
         values["training"]["average_samples"] = None
     values["training"] |= {"task": defaults.name, "model": None if spec is None else spec.model}

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import typer
 
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import print_notes
 from p2pnode.cli.script_words import TakesScript
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.script_settings import as_text
@@ -117,7 +117,7 @@ def without_schedule(present: Genesis, chosen: Choices) -> Choices:
     names |= {"clip"} if present.recipe.shared_noise else set()
     names |= {"clip_samples"} if old.is_of_tables and old.pad_batch else set()
     text = "steps, batch and rates follow the privacy budget, so those that you leave out take new defaults"
-    print_status("[yellow]note[/]", Finding("default.private-anew", "note", text))
+    print_notes(Finding("default.private-anew", "note", text))
     return chosen | dict.fromkeys(names - chosen.given)
 
 
@@ -147,14 +147,11 @@ def without_wishes(present: Genesis, chosen: Choices) -> Choices:
 def note_shares(present: Genesis, draft: Genesis, given: Collection[str], *, script: bool) -> None:
     """Say if balancing ends unasked, or if stated shares stay although only the user knows whether the labels do."""
     if present.training.balance and not draft.training.balance and "balance" not in given:
-        print_status("[yellow]note[/]", "the next experiment does not balance its classes, unless you give --balance")
+        print_notes("the next experiment does not balance its classes, unless you give --balance")
     shares = draft.training.class_shares
     kept = isinstance(shares, tuple) and shares == present.training.class_shares and "class_shares" not in given
     if kept and (script or "table" in given or "data_dir" in given):
-        print_status(
-            "[yellow]note[/]",
-            "the stated shares of the classes stay. For other labels, give --class-shares or --no-class-shares",
-        )
+        print_notes("the stated shares of the classes stay. For other labels, give --class-shares or --no-class-shares")
 
 
 def unshared_changes(

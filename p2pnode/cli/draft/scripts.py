@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import print_notes, print_status
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.script_settings import Value, as_text
 from p2pnode.config.settings.declaration import Choices
@@ -80,31 +80,28 @@ def script_spec(
             code="option.cannot-be-dropped",
         )
     if chosen.alpha is not None and not found.sharded:
-        print_status(
-            "[yellow]note[/]",
-            f"--alpha has no effect unless the script reads {environment.ALPHA}: it did not call p2pnode.shard(labels)",
+        print_notes(
+            f"--alpha has no effect unless the script reads {environment.ALPHA}: it did not call p2pnode.shard(labels)"
         )
     if fewer := fewer_local_steps(found, chosen):
-        print_status(
-            "[yellow]note[/]",
+        print_notes(
             f"a step of L-BFGS has up to {found.iterations} iterations, so the network gets --local-steps {fewer}. "
-            "With more, the sites drift apart",
+            "With more, the sites drift apart"
         )
     local_steps = fewer or max(1, chosen.gradients)
     rounds = ROUNDS if found.steps is None else math.ceil(found.steps / local_steps)
     if chosen.steps is None:
         print_status("[bold]rounds[/]", f"{rounds}, of {local_steps} optimizer steps; see --steps and --local-steps")
     if found.thawed:
-        print_status(
-            "[yellow]note[/]",
+        print_notes(
             f"the members also exchange {found.thawed:,} frozen parameters, so that the script can unfreeze them. "
-            f"unfreeze= of {found.entry} chooses which, and unfreeze=False none",
+            f"unfreeze= of {found.entry} chooses which, and unfreeze=False none"
         )
     wished = StoppingOptions(**found.wishes).settings(chosen.steps or rounds, local_steps, chosen.score_every)
     scoring = wished if chosen.rounds else {}
     if scoring:
         stops = ", and stops when its scores no longer improve" if "stop_after" in scoring else ""
-        print_status("[yellow]note[/]", f"as the script asks, the network keeps its best model{stops}")
+        print_notes(f"as the script asks, the network keeps its best model{stops}")
     from p2pnode.node.runtime.task_setup import TaskSpec
 
     name = Path(script_file(command) or UNNAMED_SCRIPT).name

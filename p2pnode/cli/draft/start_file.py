@@ -9,7 +9,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import print_notes
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.options import names
 from p2pnode.config.data_schema import TABLE_TASK, Column, DataSchema, name_key, value_key
@@ -90,12 +90,11 @@ def of_tables(file: Path, data: Data, given: DataSchema | None) -> tuple[DataSch
     if misfit := next(misfits(model.schema, schema), None):
         raise ConfigError(f"{file}: {misfit.text}", remedy=f"{misfit.remedy}, or {ANEW}", code="start.other-schema")
     if schema.statistics == "schema" and Scaler.of_schema(schema) != model.scaler:
-        print_status("[yellow]note[/]", "the centres and scales of the initial model replace those of the schema")
+        print_notes("the centres and scales of the initial model replace those of the schema")
     if (schema.group, schema.test_share) != (model.schema.group, model.schema.test_share):
-        print_status(
-            "[yellow]note[/]",
+        print_notes(
             "the rows are split in another way than for the initial model, so it may have trained on test rows, and "
-            "its scores flatter it. Remedy: keep its group and test_share",
+            "its scores flatter it. Remedy: keep its group and test_share"
         )
     module = weights.load_weights(table_module(schema), weights.read(file)[0], file)
     fingerprint = asdict(weights.fingerprint(module)) | {"scaling": asdict(model.scaler)}
@@ -110,10 +109,9 @@ def with_statistics(spec: TaskSpec, file: Path, schema: DataSchema | None) -> Ta
         return spec
     if schema is not None and schema.statistics == "agreed" and _names(schema) == _names(before):
         return replace(spec, model=spec.model | {"scaling": asdict(scaler)})
-    print_status(
-        "[yellow]note[/]",
+    print_notes(
         "the initial model was trained on columns that were scaled in another way, so its predictions change. Remedy: "
-        "give --standardize, and the same columns",
+        "give --standardize, and the same columns"
     )
     return spec
 

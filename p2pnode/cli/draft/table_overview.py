@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import print_notes, print_status
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import missing_values
@@ -39,13 +39,12 @@ class TableOverview:
 
     def print_notes(self) -> None:
         of_all = missing_values.of_training(self._schema, self._files, owners_schema=self._owners_schema)
-        for note in (*_merged(self._notes, self._files), *of_all):
-            print_status("[yellow]note[/]", note)
+        print_notes(*_merged(self._notes, self._files), *of_all)
 
     def print_request(self, confirmed: Iterable[str]) -> None:
         """Asks for the answers without which the nodes would keep their tables out of the estimates."""
         if columns := unanswered(self._of_nodes, confirmed):
-            print_status("[yellow]note[/]", request(columns))
+            print_notes(request(columns))
 
 
 def _merged(notes: Iterable[str], paths: Iterable[Path]) -> Iterator[str]:

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from p2pnode.cli import options
-from p2pnode.cli.console import print_findings, print_result, print_status
+from p2pnode.cli.console import print_notes, print_result, print_status
 from p2pnode.cli.found.address_notes import of_member
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
@@ -55,7 +55,7 @@ def correct(
     ]
     print_result({"addresses": new, "files": files}, lambda _: "\n".join(lines), as_json=as_json)
     if config.name in new:
-        print_findings(notes := of_member(place, load_genesis(place, config), config.name))
+        print_notes(*(notes := of_member(place, load_genesis(place, config), config.name)))
         if not notes and len(new) == 1:
             print_status("[bold]next[/]", f"the others run {address_command(None, config.name, new[config.name])}")
 
@@ -91,4 +91,4 @@ def _listen_at(home: Home, config: NodeConfig, old: str | None, new: str) -> Non
     if listen != config.listen:
         configure(home, {"listen": listen})
         restart = ". Stop it, and start it again" * (home.lock_owner_pid() is not None)
-        print_status("[yellow]note[/]", f"the node listens at {listen} from its next start on{restart}")
+        print_notes(f"the node listens at {listen} from its next start on{restart}")

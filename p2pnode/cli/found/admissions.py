@@ -12,11 +12,11 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import labelled, print_offer
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import print_notes, print_status
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import founding, hosting
 from p2pnode.cli.found.consent import Consent
-from p2pnode.cli.found.hosting import Validity, Venue, warn
+from p2pnode.cli.found.hosting import Validity, Venue
 from p2pnode.cli.found.network_view import KEY_DIGITS, NetworkView, NewF, Steps
 from p2pnode.config.changes import ChangeDocument, describe
 from p2pnode.config.genesis import Genesis, Member
@@ -88,14 +88,14 @@ def invite(
     rows = [*labelled("changes", describe(network.genesis, planned)), ("terms", terms.short_digest)]
     print_offer(terms.draft, network.config, rows)
     if planned.replace and network.genesis.f == 0:
-        warn(f"f = 0: the change also needs the present node of {site}. If that is gone, {_next(site)}")
+        print_notes(f"f = 0: the change also needs the present node of {site}. If that is gone, {_next(site)}")
     with negotiating(applicant.home), ExitStack() as stack:
         memory = applicant.memory(site)
         final = None if memory.final is None else check(Genesis, memory.final, "the roll")
         if final is not None and (renewed or _is_settled(network, final, site)):
             memory, final = Memory(), None
         if final is not None and memory.seats[0].confirmed:
-            warn(f"{site} has accepted its invitation already. For a new one, add --renew {site}")
+            print_notes(f"{site} has accepted its invitation already. For a new one, add --renew {site}")
         else:
             if final is not None and memory.terms != terms.digest:  # it may still come with that invitation
                 memory = memory.model_copy(update={"final": None})

@@ -10,7 +10,7 @@ import typer
 
 from p2pnode.aggregation import registry as rules
 from p2pnode.cli.agreement import Row, labelled, note_f, print_offer
-from p2pnode.cli.console import people, print_findings, print_status
+from p2pnode.cli.console import people, print_notes, print_status
 from p2pnode.cli.draft.continuation import start_notes
 from p2pnode.cli.found.standing_attack import attack_rows
 from p2pnode.config.genesis import Genesis
@@ -78,7 +78,7 @@ class Consent:
             notes = [*admit(home, config, draft), *told, *start_notes(home, terms)]
         notes += noise_notes(draft.choices)
         if plugin := rules.plugin_in(draft.recipe.rule):
-            print_status("[yellow]note[/]", f"the offer's rule is the installed plug-in {plugin!r}")
+            print_notes(f"the offer's rule is the installed plug-in {plugin!r}")
             self._require("Run its code, to check the offer?", kept)
             Genesis.checked(draft.model_dump(mode="json"), "the offer")
         # The owner sees first whether the site fits, unless the check would download or import what the offer chose.
@@ -88,7 +88,7 @@ class Consent:
                 check_site()
         download = [("download", f"{terms.start_bytes:,} bytes of initial weights")] * (terms.start_bytes > 0)
         print_offer(draft, config, [*rows, ("terms", terms.short_digest), *download])
-        print_findings(notes)
+        print_notes(*notes)
         note_f(draft, of_offer=True)
         self._require("Do you agree?", kept)
         if agree_first:
@@ -115,7 +115,7 @@ class Consent:
                 return offered.digest, notes
             rows = [("decided", "otherwise than offered"), *labelled("changes", other), ("terms", decided.short_digest)]
             print_offer(decided.draft, config, rows)
-            print_findings(notes)
+            print_notes(*notes)
             note_f(decided.draft, of_offer=True)
             self.require_named(decided.digest)
         self._require("Do you agree?", kept)
@@ -129,7 +129,7 @@ class Consent:
         print_status("[bold]policy[/]", "with these lines in node.toml, this home refuses a network that protects less")
         people.print(toml_entries(entries), end="", highlight=False, soft_wrap=True)
         if "trust_shared_noise" in entries:
-            print_status("[yellow]note[/]", "trust_shared_noise also lets later networks share their noise")
+            print_notes("trust_shared_noise also lets later networks share their noise")
         return entries if self.policy or _answers_yes("Write them?") else {}
 
     def require_named(self, digest: str) -> None:

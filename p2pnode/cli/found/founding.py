@@ -2,7 +2,7 @@
 
 import asyncio
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -13,14 +13,14 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColu
 from p2pnode.aggregation.registry import find, own_rule_file
 from p2pnode.cli import options
 from p2pnode.cli.agreement import Row, forgotten_script, print_joined
-from p2pnode.cli.console import people, print_findings, print_status
+from p2pnode.cli.console import people, print_notes, print_status
 from p2pnode.cli.draft import continuation, scripts
 from p2pnode.cli.draft.data_options import Confirm, DataPlan, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder
 from p2pnode.cli.found import hosting
 from p2pnode.cli.found.address_notes import of_member
 from p2pnode.cli.found.command_lines import run_line
-from p2pnode.cli.found.hosting import Venue, warn
+from p2pnode.cli.found.hosting import Venue
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.declaration import Choices
@@ -191,10 +191,9 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig) -> None
                 code="option.table-missing",
             )
     elif needs_code(draft, config):
-        print_status(
-            "[yellow]note[/]",
+        print_notes(
             f"nothing is checked, since the code of {draft.training.task} is not known here. To check it, add "
-            "--task FILE.py:NAME, or end the command with `-- python SCRIPT`",
+            "--task FILE.py:NAME, or end the command with `-- python SCRIPT`"
         )
         return
     elif config.task is None:
@@ -210,8 +209,7 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig) -> None
     print_status(
         "[green]fits[/]", f"{counts.has:,} samples; trains on {counts.trains_on:,}, tests on {counts.tests_on:,}"
     )
-    for note in site.notes:
-        print_status("[yellow]note[/]", note)
+    print_notes(*site.notes)
 
 
 def check_own(applicant: Applicant, draft: Genesis, config: NodeConfig, plan: DataPlan) -> None:
@@ -238,7 +236,7 @@ def stage_terms(applicant: Applicant, terms: Terms, spec: TaskSpec | None, chose
     if is_accepted and not continuation.is_continued(offer.start) and _lacks_public(offer.start) == public:
         earlier = staged(offer, replace(terms, draft=Genesis.load(offer.genesis)))
         if earlier.digest == memory.terms and changes(earlier.draft, draft) and repeats(earlier.draft, draft, chosen):
-            print_status("[yellow]note[/]", "the initial weights stay those that sites have accepted")
+            print_notes("the initial weights stay those that sites have accepted")
             return replace(earlier, draft=draft.model_copy(update={"training": earlier.draft.training}))
     applicant.stage(draft)
     if spec is not None:
@@ -258,7 +256,7 @@ def serve_terms(
     terms: Terms,
     memory: Memory,
     card: Member,
-    settings: Callable[[Genesis], Mapping[str, object]],
+    settings: Mapping[str, object],
     *,
     as_json: bool,
     former_relays: Sequence[RelayUrl] = (),
@@ -267,7 +265,7 @@ def serve_terms(
     """As the founder: print the invitations, and answer the sites until all have the genesis. This home gets it first.
 
     Args:
-        settings: gives the changes to `node.toml` for the final genesis.
+        settings: the changes to `node.toml`. The node also becomes a relay if the final genesis needs that.
         former_relays: where the founder listens, too.
         addresses: of the invited sites, as far as the founder knows them.
     """
@@ -275,7 +273,7 @@ def serve_terms(
         from p2pnode.node.runtime.private_run import pay_for_scales  # it loads torch
 
         pay_for_scales(applicant.home, terms.draft)
-    config = applicant.config(settings(terms.draft))
+    config = applicant.config(settings)
     listen = None if card.address is None else config.listen
     venue = Venue(card.address, listen, tuple(map(RelayUrl.parse, card.relays)))
 
@@ -289,12 +287,18 @@ def serve_terms(
             print_status("[bold]proposed[/]", f"each other member now runs `p2pnode next approve HOME{way}`")
 
     def install(genesis: Genesis) -> None:
-        applicant.install(genesis, settings(genesis))
+        applicant.install(genesis, {**settings, "relay": True} if must_relay(applicant, card, genesis) else settings)
 
     if terms.has_large_start:
-        warn(f"the initial weights take {terms.start_bytes:,} bytes, so each site needs --large-start")
+        print_notes(f"the initial weights take {terms.start_bytes:,} bytes, so each site needs --large-start")
     everywhere = replace(venue, relays=(*venue.relays, *former_relays))
     return hosting.serve(applicant, terms, memory, everywhere, ready, install, card, expected=addresses)
+
+
+def must_relay(applicant: Applicant, card: Member, genesis: Genesis) -> bool:
+    """Whether a member of this genesis listens at the relay that the site with this card can serve."""
+    own_relay = hosting.own_relay_url(card, applicant)
+    return any(own_relay in member.relays for member in genesis.members)
 
 
 def compare_past(applicant: Applicant, guest: Guest, terms: Terms, founder: Member, patience_s: float) -> list[Finding]:
@@ -332,7 +336,7 @@ def report(applicant: Applicant, genesis: Genesis, notes: Sequence[Finding] = ()
     home = applicant.home
     config = NodeConfig.load(home.config)
     # The remedy for a wrong address is another one now that all sites have it.
-    print_findings(wrong := of_member(home, genesis, config.name))
+    print_notes(*(wrong := of_member(home, genesis, config.name)))
     notes = [*(one for one in notes if one.code != "address.not-here"), *wrong]
     print_joined(genesis, home.genesis, config, run_line(home, genesis, config), notes, as_json=as_json)
 

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from p2pnode.cli import options
-from p2pnode.cli.console import answer, print_findings, print_status
+from p2pnode.cli.console import answer, print_notes, print_status
 from p2pnode.cli.found.address_notes import of_joined
 from p2pnode.cli.found.command_lines import join_line
 from p2pnode.config.genesis import Genesis, Member
@@ -109,12 +109,14 @@ def serve(
         elif what == "accepted":
             print_status("[green]accepted[/]", f"by {name}{_waiting(roll.undecided)}")
             if roll.undecided and (card := next(seat.card for seat in roll.memory.seats if seat.name == name)):
-                print_findings(of_joined(applicant.home, card, (expected or {}).get(name), is_final=False))
+                print_notes(*of_joined(applicant.home, card, (expected or {}).get(name), is_final=False))
         elif what == "vacated":
-            warn(f"the site that had joined as {name} has used another line now, so the line of {name} works again")
+            print_notes(
+                f"the site that had joined as {name} has used another line now, so the line of {name} works again"
+            )
 
     def compare(name: str, request: Request) -> dict[str, int]:
-        print_findings(forgotten(applicant.home, applicant.name, name, request.past))
+        print_notes(*forgotten(applicant.home, applicant.name, name, request.past))
         return common_past(applicant.home, request.key, terms.draft)
 
     is_running = terms.running is not None
@@ -126,7 +128,7 @@ def serve(
     peers = {seat.card.address: seat.name for seat in memory.seats if seat.card is not None and seat.is_of_member}
 
     async def answer_all() -> Genesis:
-        async with host.listening(venue.listen, venue.relays, warn, peers) if memory.seats else nullcontext():
+        async with host.listening(venue.listen, venue.relays, print_notes, peers) if memory.seats else nullcontext():
             applicant.keep_offer()
             remember(roll.memory)
             roll.close_if_alone()
@@ -138,7 +140,7 @@ def serve(
             assert genesis is not None
             terms.require_kept(genesis, *known, ticket=roll.memory.ticket, shares=roll.memory.shares)
             conclude(genesis)
-            late = asyncio.get_running_loop().call_later(_LATE_S, lambda: warn(_unconfirmed(roll)))
+            late = asyncio.get_running_loop().call_later(_LATE_S, lambda: print_notes(_unconfirmed(roll)))
             await host.until(lambda: not roll.unconfirmed)
             late.cancel()
             return genesis
@@ -179,10 +181,6 @@ def print_invitations(
 
 def date(seconds: int) -> str:
     return datetime.fromtimestamp(min(seconds, 2**37), UTC).strftime("%Y-%m-%d %H:%M UTC")
-
-
-def warn(text: str) -> None:
-    print_status("[yellow]note[/]", text)
 
 
 def _waiting(names: Sequence[str]) -> str:

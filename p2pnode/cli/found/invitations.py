@@ -12,7 +12,7 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import Row, note_f, print_code, print_offer
-from p2pnode.cli.console import print_findings, print_status
+from p2pnode.cli.console import print_notes, print_status
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.draft.scripts import script_notes
@@ -143,9 +143,6 @@ def invite(
     )
     config = applicant.config(settings)
 
-    def final_settings(genesis: Genesis) -> dict[str, object]:
-        return settings | ({"relay": True} if any(own_relay in one.relays for one in genesis.members) else {})
-
     with applicant.held():
         offered = _founded(applicant, draft, chosen, renewed) or draft
         rows = [*attack_rows(place, offered), *founding.lost_script(applicant, config)]
@@ -156,16 +153,14 @@ def invite(
         notes += of_founder(card, addresses.values())
         node.enrol(applicant, card, settings)
         print_offer(terms.draft, config, [*rows, ("terms", terms.short_digest)])
-        print_findings(notes)
+        print_notes(*notes)
         note_f(draft)
         if own_relay in relays:
             print_status("[bold]relay[/]", f"this node will relay at {card.address} for sites without an --address")
         memory = applicant.memory().inviting(terms, sites, renewed, time.time(), validity.seconds)
-        genesis = founding.serve_terms(
-            applicant, terms, memory, card, final_settings, as_json=as_json, addresses=addresses
-        )
+        genesis = founding.serve_terms(applicant, terms, memory, card, settings, as_json=as_json, addresses=addresses)
     for member in genesis.members:
-        print_findings(differs := of_joined(place, member, addresses.get(member.name), is_final=True))
+        print_notes(*(differs := of_joined(place, member, addresses.get(member.name), is_final=True)))
         notes += differs
     founding.report(applicant, genesis, notes, as_json=as_json)
 
@@ -200,7 +195,7 @@ def join(
     applicant = node.applicant(_default_home(ticket.site) if home is None else Home(home), ticket.site)
     founding.load_rule(applicant, site)
     way = ticket.secret, ticket.founder, ticket.address, ticket.relays
-    guest = Guest(applicant.key, *way, hosting.warn, large_start=consent.large_start)
+    guest = Guest(applicant.key, *way, print_notes, large_start=consent.large_start)
     if (receipt := applicant.receipt(ticket)) is not None:
         genesis = load_genesis(applicant.home, config := NodeConfig.load(applicant.home.config))
         if genesis.first_network.hex() != receipt.network:
@@ -210,10 +205,10 @@ def join(
                 code="invitation.already-used",
             )
         consent.require_named(receipt.terms)
-        print_status("[yellow]note[/]", "this home has joined by this invitation already, and keeps its network")
+        print_notes("this home has joined by this invitation already, and keeps its network")
         for own in (member for member in genesis.members if member.name == config.name):
             if foreign_address(node.address, [ticket.address]) is None:  # The line may be from before a correction.
-                print_findings(of_joined(applicant.home, own, node.address, is_final=True))
+                print_notes(*of_joined(applicant.home, own, node.address, is_final=True))
         named = founding.script_settings(genesis, script)
         if list(script) == config.script and not founding.script_is_gone(applicant.home):
             named.pop("script_dir", None)  # The command may be repeated in any folder, and the script stays in its own.

@@ -5,7 +5,7 @@ the other runs from it.
 """
 
 from p2pnode.cli.agreement import print_offer
-from p2pnode.cli.console import print_findings
+from p2pnode.cli.console import print_notes
 from p2pnode.cli.found import founding
 from p2pnode.cli.found.hosting import Validity
 from p2pnode.cli.found.regrouping import Seating
@@ -66,8 +66,6 @@ def propose(applicant: Applicant, present: Genesis, first: Genesis, validity: Va
                 code="proposal.repeats-experiment",
             )
         print_offer(terms.draft, config, [("terms", terms.short_digest)])
-        print_findings(notes)
-        genesis = founding.serve_terms(
-            applicant, terms, seating.memory(terms), seating.card, lambda _: {}, as_json=as_json
-        )
+        print_notes(*notes)
+        genesis = founding.serve_terms(applicant, terms, seating.memory(terms), seating.card, {}, as_json=as_json)
     founding.report(applicant, genesis, notes, as_json=as_json)

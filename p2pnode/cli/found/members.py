@@ -15,7 +15,7 @@ from typing import Annotated, TypedDict
 import typer
 
 from p2pnode.cli import options
-from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.console import print_notes, print_result, print_status
 from p2pnode.cli.found import addresses, admissions
 from p2pnode.cli.found.consent import has_terminal, require_yes
 from p2pnode.cli.found.network_view import NetworkView, NewF, Steps, still_missing
@@ -174,7 +174,7 @@ def show(home: options.HomeFolder, as_json: options.AsJson = False) -> None:
     """Show the members, and the open proposals: what each would change, and who has approved it."""
     network = NetworkView.of(home)
     if network.home.lock_owner_pid() is None:
-        print_status("[yellow]note[/]", "the node is stopped. This is what it knew last")
+        print_notes("the node is stopped. This is what it knew last")
     print_result(_summary(network), _text, as_json=as_json)
 
 
@@ -198,7 +198,7 @@ def join_network(home: options.HomeFolder, passphrase_file: options.PassphraseFi
 
     @cache
     def waiting() -> None:
-        print_status("[yellow]note[/]", "waits until enough members approve that this node joins")
+        print_notes("waits until enough members approve that this node joins")
 
     with Home(home).lock():
         genesis = asyncio.run(join(Home(home), passphrase_prompt(passphrase_file), waiting))

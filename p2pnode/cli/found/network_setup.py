@@ -9,7 +9,7 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import cost_of_set, note_f, note_loopback, print_genesis
-from p2pnode.cli.console import answer, print_findings, print_result, print_status
+from p2pnode.cli.console import answer, print_notes, print_result, print_status
 from p2pnode.cli.draft.data_options import Compare, Data, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.draft.scripts import script_notes
@@ -86,7 +86,7 @@ def keygen(
     if address is None and not relays:
         address = _LOCAL
         note = f"only this machine reaches {address}. For peers elsewhere, give --address or --relay"
-        print_status("[yellow]note[/]", note)
+        print_notes(note)
     listen = listen or listen_for(address)
     passphrase = passphrase_prompt(passphrase_file, new=True)() if seal else None
     card = create_home(Home(home), name, address, settings, listen, passphrase, relays)
@@ -136,7 +136,7 @@ def new(
         genesis.save(out)
     except OSError as error:
         raise ConfigError(f"{out}: {error.strerror}", remedy="choose another file", code="file.not-writable") from error
-    print_findings(script_notes(drafted.found, genesis, Home(out.parent)))
+    print_notes(*script_notes(drafted.found, genesis, Home(out.parent)))
     note_f(genesis)
     print_genesis(genesis, out, as_json=as_json)
 
@@ -157,7 +157,7 @@ def show(
         try:
             config = NodeConfig.load(home.config)
         except ConfigError as error:
-            print_status("[yellow]note[/]", f"this site's own settings are left out: {error}")
+            print_notes(f"this site's own settings are left out: {error}")
     genesis = Genesis.load(file) if config is None else load_genesis(home, config)
     print_genesis(genesis, file, config, as_json=as_json)
 
@@ -235,7 +235,7 @@ def init(
     if genesis.leave_one_out:
         print_status("[bold]runs[/]", cost_of_set(genesis))
     first = Home(out / members[0].name)
-    print_findings(script_notes(drafted.found, genesis, first, NodeConfig.load(first.config)))
+    print_notes(*script_notes(drafted.found, genesis, first, NodeConfig.load(first.config)))
     note_f(genesis)
     note_loopback(genesis)
     homes = [str(out / member.name) for member in genesis.members]

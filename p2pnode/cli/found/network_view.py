@@ -9,7 +9,7 @@ from typing import Annotated, Self
 
 import typer
 
-from p2pnode.cli.console import print_findings, print_result, print_status
+from p2pnode.cli.console import print_notes, print_result, print_status
 from p2pnode.cli.found.rate_change import rate_change
 from p2pnode.config.changes import (
     ChangeDocument,
@@ -69,7 +69,7 @@ class NetworkView:
         home = Home(folder)
         config = NodeConfig.load(home.config)
         genesis = load_genesis(home, config)
-        wanted = files.approved(home, lambda path, why: print_status("[yellow]note[/]", f"left out: {why}"))
+        wanted = files.approved(home, lambda path, why: print_notes(f"left out: {why}"))
         run = Runs(home).of(genesis)
         kept = None if run is None else run.files
         return cls(home, config, genesis, kept, None if kept is None else files.load_proposals(kept), wanted)
@@ -189,17 +189,15 @@ class NetworkView:
     def approve(self, change: ChangeDocument, if_finished: str, confirm: Callable[[], None] = lambda: None) -> None:
         """Let the node approve a change, after its notes. If `following` or `confirm` raises, nothing is written."""
         following, notes = self.following(change, if_finished)
-        print_findings([*notes, *self.rate_notes(change)])
+        print_notes(*notes, *self.rate_notes(change))
         if risk := handover_risk(self.genesis, following):
-            print_status("[yellow]note[/]", risk)
+            print_notes(risk)
         confirm()
         files.approve(self.home, change)
 
     def print_approved(self, what: str, change: ChangeDocument, *, as_json: bool) -> None:
         if self.home.lock_owner_pid() is None:
-            print_status(
-                "[yellow]note[/]", "the node is stopped. It sends the approval, and counts its peers', once it runs"
-            )
+            print_notes("the node is stopped. It sends the approval, and counts its peers', once it runs")
         keys = {member.public_key for member in self.genesis.members}
         for card in (*change.add, *change.replace):
             if card.public_key not in keys:

@@ -11,13 +11,13 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import forgotten_script, labelled, note_f, print_offer
-from p2pnode.cli.console import print_findings, print_status
+from p2pnode.cli.console import print_notes, print_status
 from p2pnode.cli.draft import continuation, inheritance
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.draft.scripts import script_notes
 from p2pnode.cli.flags import flatten_options
-from p2pnode.cli.found import address_notes, founding, hosting, left_out_proposal
+from p2pnode.cli.found import address_notes, founding, left_out_proposal
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import JoiningSite
 from p2pnode.cli.found.hosting import Validity
@@ -90,7 +90,7 @@ def propose(
     if given - _OF_NO_EXPERIMENT == {"leave_one_out"} and not (script or dropped):
         first = left_out_proposal.first_run(applicant.home, present)
         if first is not None:
-            print_findings(address_notes.before_next_run(applicant.home, present, config.name))
+            print_notes(*address_notes.before_next_run(applicant.home, present, config.name))
             left_out_proposal.propose(applicant, present, first, validity, as_json=as_json)
             return
     same_task = not (fresh or script or given & {"task", "target", "schema"})
@@ -163,19 +163,14 @@ def propose(
         notes += address_notes.before_next_run(applicant.home, present, config.name)
         rows += [*member_rows(seating.before, terms), *labelled("changes", _changes(present, terms.draft))]
         print_offer(terms.draft, changed, [*rows, *forgotten_script(config, changed), ("terms", terms.short_digest)])
-        print_findings(notes)
+        print_notes(*notes)
         note_f(draft)
         if seating.is_repeated and regrouping.add:
-            hosting.warn(f"this home has that network already. For a new invitation, add --renew {regrouping.add[0]}")
-        own_relay = hosting.own_relay_url(card, applicant)
-
-        def final_settings(genesis: Genesis) -> dict[str, object]:
-            return settings | ({"relay": True} if any(own_relay in one.relays for one in genesis.members) else {})
-
-        if final_settings(draft).get("relay") and not config.relay:
+            print_notes(f"this home has that network already. For a new invitation, add --renew {regrouping.add[0]}")
+        if founding.must_relay(applicant, card, draft) and not config.relay:
             print_status("[bold]relay[/]", f"this node will relay at {card.address} for sites without an open port")
         genesis = founding.serve_terms(
-            applicant, terms, memory, card, final_settings, as_json=as_json, former_relays=seating.former_relays
+            applicant, terms, memory, card, settings, as_json=as_json, former_relays=seating.former_relays
         )
     founding.report(applicant, genesis, notes, as_json=as_json)
 
@@ -218,9 +213,9 @@ def approve(
             f"--from {proposer}: no such other member", remedy=f"choose one of {names}", code="member.unknown"
         )
     relays = [RelayUrl.parse(url) for url in options.relay_urls(relay)]
-    print_findings(address_notes.before_next_run(applicant.home, present, config.name))
+    print_notes(*address_notes.before_next_run(applicant.home, present, config.name))
     with applicant.held(), relaying(applicant.home, present, config, applicant.key):
-        search = partial(find_proposal, present, config, applicant.key, asked, patience, hosting.warn, relays)
+        search = partial(find_proposal, present, config, applicant.key, asked, patience, print_notes, relays)
         member, guest, terms = asyncio.run(search(large_start=consent.large_start, home=home))
         as_known = partial(with_known_cards, present.members, terms, needed=(config.name, member.name))
         as_known(terms.draft)

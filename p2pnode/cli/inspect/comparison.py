@@ -9,6 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.console import fits
+from p2pnode.cli.rendering.cells import figures_table
 from p2pnode.cli.rendering.names import Names
 from p2pnode.outputs.comparison import CoefficientJson, ComparisonJson, DifferenceJson, ModelKind
 from p2pnode.outputs.joining import AllRowsJson, JoinedSiteJson, JoiningJson, MeasureOnAllRowsJson
@@ -19,9 +20,7 @@ _ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear
 _CHANGE_FORMS = {"accuracy": ("+.0%", "+.2%"), **dict.fromkeys(("AUC", "C-index"), ("+.3f", "+.5f"))}
 _GUESSES = {"accuracy": "commonest class", "deviance": "mean rate"}
 _RATIOS: tuple[Literal["odds_ratio", "hazard_ratio", "rate_ratio"], ...] = "odds_ratio", "hazard_ratio", "rate_ratio"
-_UNITS = {"accuracy": "log-odds", "AUC": "log-odds", "C-index": "log-hazard", "deviance": "log-rate"}
 _CODES: dict[Literal["missing", "zero"], str] = {"missing": "a missing value", "zero": "0"}
-_TERMS_MAX = 30
 _KINDS: tuple[ModelKind, ...] = get_args(ModelKind)
 
 
@@ -38,12 +37,8 @@ def change_interval(measure: str, ends: Sequence[float]) -> str:
     return " to ".join(shown)
 
 
-def _table(first: str, *headings: str) -> Table:
-    table = Table(box=None, pad_edge=False, collapse_padding=True)
-    table.add_column(first, overflow="fold")
-    for heading in headings:
-        table.add_column(heading, justify="right", no_wrap=True)
-    return table
+def _table(*head: str) -> Table:
+    return figures_table(head, no_wrap=True)
 
 
 def _answer(comparison: ComparisonJson) -> Text:
@@ -56,7 +51,7 @@ def _answer(comparison: ComparisonJson) -> Text:
     return Text(answer, colour)
 
 
-def joining(worth: JoiningJson, width: int, names: Names | None = None, *, coefficients: bool = True) -> Group:
+def joining(worth: JoiningJson, width: int, names: Names | None = None) -> Group:
     """The entry `joining` of a testnet's summary, for a terminal of `width` columns."""
     sites, everyone = worth["sites"], worth["all"]
     # A site whose test rows are of one class has no AUC.
@@ -73,7 +68,6 @@ def joining(worth: JoiningJson, width: int, names: Names | None = None, *, coeff
     if "Brier score" in everyone.get("measures", {}):
         parts.append(Text("The answer rests on the AUC and the Brier score, the mean squared error of the risks."))
     parts += _on_all_rows(everyone, sites, worth["measure"])
-    parts += _coefficients(sites[0]["comparison"].get("coefficients", ()) if coefficients else (), _UNITS.get(measure))
     return Group(*parts, *(Text.assemble(("advice ", "yellow"), line) for line in everyone.get("advice", ())), Text())
 
 
@@ -132,14 +126,6 @@ def _on_all_rows(everyone: AllRowsJson, sites: Sequence[JoinedSiteJson], main: s
         yield Text(f"Calibration of {calibration['of']}: {predicted} predicted, {observed} observed{slope}.")
     if models := everyone.get("models"):
         yield Text("Pooled, the linear model has the {measure} {linear:.3f}, and the MLP {mlp:.3f}.".format(**models))
-
-
-def _coefficients(terms: Sequence[CoefficientJson], unit: str | None) -> Iterator[RenderableType]:
-    if terms:
-        yield Text("\nCoefficients of the joined model:", "bold")
-        yield coefficient_table(terms[:_TERMS_MAX], unit)
-        if terms[_TERMS_MAX:]:
-            yield Text(f"The report and `p2pnode coefficients` have all {len(terms):,}.")
 
 
 def coefficient_table(terms: Sequence[CoefficientJson], unit: str | None) -> Group:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from p2pnode.cli.console import answer, print_result, print_status
+from p2pnode.cli.console import answer, print_notes, print_result, print_status
 from p2pnode.cli.failures import failure_of, warn_of
 from p2pnode.cli.inspect.runs import RunNumber, chosen_run, refuse_choice
 from p2pnode.cli.options import AsJson
@@ -65,12 +65,7 @@ def estimates(
         save_csv(_CSV_HEAD.split(), _csv_lines(found, names), file)
         print_status("[bold]table[/]", f"{file} has the study's estimates")
     if not as_json:
-        print_notes(found)
-
-
-def print_notes(found: EstimatesJson) -> None:
-    for note in found["notes"]:
-        print_status("[yellow]note[/]", note)
+        print_notes(*found["notes"])
 
 
 def _read(folder: Path, run: int | None) -> tuple[EstimatesJson, Names]:

@@ -20,8 +20,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.export import contribution_words, set_words
 from p2pnode.node.rounds.certified.unsigned_parts import remarks
-from p2pnode.outputs.export import CheckedSetJson, ExportJson, MeasuredJson, OnnxExportJson, UncheckedSetJson
-from p2pnode.system.json_text import finite
+from p2pnode.outputs.export import ExportJson, MeasuredJson, OnnxExportJson
 from p2pnode.system.network_name import network_name
 
 commands = typer.Typer()
@@ -110,7 +109,7 @@ def export(
     text += _local_statistics(result)
     text += "" if "kept" in result else contribution_words.after_export(result)  # Nobody counts for a kept model.
     text += set_words.after_export(result.get("set"))
-    text += set_words.failure_lines(result.get("set"))
+    text += set_words.failure_lines(result["set"].get("failures", {})) if "set" in result else ""
     print_result(result, lambda _: text, as_json=as_json)
 
 
@@ -221,16 +220,18 @@ def verify_model(
     if (failure := failure_near(found.network, genesis, file)) is not None:
         result["failure"] = failure
         warning = f"\nwarning  the signatures are valid, but this run has failed at {failure}"
-    others = None
-    of_set: CheckedSetJson | UncheckedSetJson | None = None
-    if has_set(file, network, certificate):
-        others = None if no_set else checked_set(file, network, certificate)
-        of_set = UncheckedSetJson(checked=False) if others is None else others.as_json()
-        if of_set["checked"] is True:
-            ends = {name: failure_near(one["network"], genesis, file) for name, one in of_set["valid"].items()}
-            if failures := {name: end for name, end in ends.items() if end}:
-                of_set["failures"] = failures
-        result["set"] = of_set
+    others, of_set = None, ""
+    if (is_of_set := has_set(file, network, certificate)) and no_set:
+        result["set"] = {"checked": False}
+        of_set = (
+            "\nset      not checked, because of --no-set; nothing here shows that this model's answers have support"
+        )
+    elif is_of_set:
+        others = checked_set(file, network, certificate)
+        ends = {name: failure_near(one.network, genesis, file) for name, one in others.valid.items()}
+        failures = {name: end for name, end in ends.items() if end}
+        result["set"] = others.as_json() | ({"failures": failures} if failures else {})
+        of_set = set_words.after_verification(others, failures)
     run = f"network {network_name(found.network)}"
     if found.main_network is not None:
         run = f"the run without {found.left_out}, which belongs to network {network_name(found.main_network)}"
@@ -246,12 +247,12 @@ def verify_model(
         text += f"\npart     only the submodule {found.part} of the signed model"
     if found.adapter:
         text += "\nadapter  its base model is not checked; an export to a file covers that, too"
-    text += "".join(f"\n{remark.label:<8} {remark}" for remark in remarks([finite(asdict(found))]))
+    text += "".join(f"\n{remark.label:<8} {remark}" for remark in remarks([found]))
     trusted = f"\nkeys     those of {genesis}; if any was replaced since, check again with the newest genesis"
     if record is not None and record["rounds"] != found.step:
         text += f"\nmodel    of round {record['rounds']}, by its record; the run's later rounds are not in it"
     text += contribution_words.after_verification(record)
-    text += set_words.after_verification(of_set) + trusted
+    text += of_set + trusted
     print_result(result, lambda _: text, as_json=as_json)
     if others is not None:
         others.require_complete(". The network's model itself is valid; add --no-set to check only that")

@@ -348,7 +348,7 @@ def _testnet(testnet: TestnetFolder) -> _Report:
         for name, home in sorted(testnet.homes.items(), key=lambda pair: not exists(pair[1].result))
         if exists(home.history)  # a node that was killed has none
     }
-    kept = {run.path.name: one.round for run in testnet.runs if (one := ending_of(run)) and one.is_chosen}
+    kept = {run.path.name: end.round for run in testnet.runs if (end := ending_of(run)) and end.is_chosen}
     found.data = {"kind": "testnet", "title": testnet.path.name, "summary": summary, "kept": kept}
     found.data["histories"] = histories
     found.first_lines = _failure_line(found.failure)

@@ -180,7 +180,7 @@ def _described(run: Run) -> RunJson:
         "loss": score.loss,
         "certified": bool(network) and network_of(files.model_certificate) == network and is_certified,
         "earlier_ends": list(run.earlier_ends()),
-        "kept": kept_as_json(models),
+        "kept": kept_as_json(files, models),
         "bytes": sum(map(_size, on_disk)),
         "folder": str(run.home.path if run.at_top or run.present else run.folder),
     }

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pnode.cli.console import print_result, print_status, warn_of_suffix
+from p2pnode.cli.console import print_notes, print_result, print_status, warn_of_suffix
 from p2pnode.cli.draft.data_options import Data, Decimal, Encoding, Layout, check_tables, inferred_schema
 from p2pnode.cli.failures import warn_of_file
 from p2pnode.cli.flags import Repeated, flatten_options
@@ -85,11 +85,11 @@ def predict(
     if calibrate is not None:
         loaded, note = predictions.calibrated(loaded, calibrate, decimal, encoding)
         others = others and others.calibrated(calibrate, decimal, encoding)
-        print_status("[yellow]note[/]", note)
+        print_notes(note)
     elif others is None and (own := own_intercept.read(file := own_intercept.beside(model), loaded)) is not None:
         loaded = own_intercept.shifted(loaded, own.shift)
         note = f"{file} fits these predictions to the patients of {own.site}. For other patients, remove that file"
-        print_status("[yellow]note[/]", f"{note}, or use --calibrate")
+        print_notes(f"{note}, or use --calibrate")
     rounded = not as_json or out is not None
     kept, add = names(keep) if keep else (), None if others is None else others.addition
     found = predictions.predict(loaded, table, kept, decimal, encoding, rounded=rounded, add=add)
@@ -110,8 +110,7 @@ def predict(
         found.write_csv(sys.stdout)
     if found.empty_cells is not None:
         print_status("[bold]table[/]", f"{table}: {counted(len(found.table), 'row')}; {found.empty_cells}")
-    for note in found.notes:
-        print_status("[yellow]note[/]", note)
+    print_notes(*found.notes)
 
 
 def _left_out(model: Path) -> dict[str, str]:
@@ -169,5 +168,4 @@ def coefficients(
         notes.append("one site can move these coefficients far. For effects, `p2pnode estimates` has safe intervals")
     else:
         notes.append("this model's run had no estimates, so its coefficients only serve to predict")
-    for note in notes:
-        print_status("[yellow]note[/]", note)
+    print_notes(*notes)

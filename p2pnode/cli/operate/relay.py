@@ -9,7 +9,7 @@ import typer
 from pydantic import TypeAdapter, ValidationError
 
 from p2pnode.cli import options
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import print_notes, print_status
 from p2pnode.config.relay_url import CONNECTIONS_MAX, RelayUrl
 from p2pnode.config.settings import Address, is_loopback
 from p2pnode.errors import ConfigError
@@ -91,9 +91,7 @@ def relay(
         print(json.dumps({"url": shown, "file": str(folder / URL_FILE)}) if as_json else shown, flush=True)
         print_status("[bold]relay[/]", f"listens on {listen}; {folder / URL_FILE} has its URL, for `keygen --relay`")
         if address is None and certificate is None and not is_loopback(url.address):
-            print_status(
-                "[yellow]note[/]", f"if the sites know it by another address than {url.address}, give --address"
-            )
+            print_notes(f"if the sites know it by another address than {url.address}, give --address")
 
     files = None if certificate is None else (certificate, key or certificate)
     streams.decouple(keeps_results=False)  # A paused terminal must not stop the links that the relay carries.

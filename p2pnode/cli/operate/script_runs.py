@@ -15,7 +15,7 @@ from types import FrameType
 
 import typer
 
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import print_notes, print_status
 from p2pnode.cli.draft.inheritance import given_of
 from p2pnode.cli.failures import warn_of
 from p2pnode.config.genesis import Genesis
@@ -209,7 +209,7 @@ def _take_run(home: Home, genesis: Genesis, script: _Script, runs: RunSequence, 
     if ended.state == "failed":
         print_status("[red]failed[/]", ended.description)
     elif ended.state == "finished" and not ended.has_joined and read_record(home, genesis).has_result:
-        print_status("[yellow]note[/]", f"{script.line} has ended before it started its node, so this does not count")
+        print_notes(f"{script.line} has ended before it started its node, so this does not count")
     return ended.exit_code or EXIT_GOOD
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TypedDict, final
 
 import typer
-from rich.console import Console, ConsoleOptions, RenderResult
+from rich.console import Console, Group
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
@@ -117,19 +117,8 @@ class Overview:
     def proven(self) -> set[str]:
         return {proof["accused"] for headline in self.headlines for proof in headline["proofs"]}
 
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """Renders the live display, with as many rows as the terminal has room for."""
-        top = Headlines(self.headlines, every_proof=False)
-        yield top
-        room = console.height - len(console.render_lines(top, options))
-        count = min(len(self.rows), max(1, room))
-        while True:
-            shown = table(self.rows[:count], self.proven, left_out=len(self.rows) - count)
-            excess = len(console.render_lines(shown, options)) - room
-            if excess <= 0 or count <= 1:
-                break
-            count = max(1, count - max(1, excess * count // (room + excess or 1)))
-        yield shown
+    def __rich__(self) -> Group:
+        return Group(Headlines(self.headlines, commands=False), table(self.rows, self.proven))
 
 
 def homes_of(folders: Sequence[Path]) -> list[Home]:
@@ -385,12 +374,11 @@ def _print(overview: Overview, console: Console, *, as_json: bool) -> None:
         console.print(table(overview.rows, overview.proven))
 
 
-def table(rows: list[RowJson], proven: Collection[str] = (), left_out: int = 0) -> Table:
+def table(rows: list[RowJson], proven: Collection[str] = ()) -> Table:
     """Returns a table of these nodes, which fits into 80 columns.
 
     Args:
         proven: the members that the headlines accuse. No row repeats them.
-        left_out: the number of further nodes, for which the terminal has no room.
     """
     shown = Table(padding=0, caption_justify="left")
     for name in ("node", "step", "steps/s", "loss", "accuracy", "MiB", "phase", "peers"):
@@ -410,7 +398,7 @@ def table(rows: list[RowJson], proven: Collection[str] = (), left_out: int = 0) 
             _phase(row),
             _peers(row, proven) if row["running"] else "",
         )
-    notes = [f"and {left_out} more: --once prints all nodes"] if left_out else []
+    notes = []
     kept = {row["node"]: row["kept_step"] for row in rows if "kept_step" in row}
     for step in sorted({one for one in kept.values() if one is not None}):
         names = [name for name in kept if kept[name] == step]

@@ -1,7 +1,7 @@
 """Formats the values that several tables show."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from rich.table import Table
 from rich.text import Text
@@ -17,6 +17,17 @@ def pairs(title: str, rows: Mapping[str, str | Text]) -> Table:
         table.add_column(overflow="fold")
     for name, value in rows.items():
         table.add_row(name, value)
+    return table
+
+
+def figures_table(head: Sequence[str], rows: Iterable[Sequence[str | Text]] = (), *, no_wrap: bool = False) -> Table:
+    """A table without a frame, whose first column has names. With `no_wrap`, only these break on a narrow screen."""
+    table = Table(box=None, pad_edge=False, collapse_padding=True)
+    table.add_column(Text(head[0]), overflow="fold")
+    for heading in head[1:]:
+        table.add_column(Text(heading), justify="right", no_wrap=no_wrap, overflow="ellipsis" if no_wrap else "fold")
+    for row in rows:
+        table.add_row(*map(Text.assemble, row))
     return table
 
 

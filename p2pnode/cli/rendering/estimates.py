@@ -9,6 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.console import fits
+from p2pnode.cli.rendering.cells import figures_table
 from p2pnode.cli.rendering.names import Names
 from p2pnode.outputs.estimates import EstimateJson, EstimatesJson, SiteRowsJson, TermJson, side_of
 from p2pnode.sitedata.wording import counted
@@ -158,50 +159,25 @@ def estimate_tables(estimates: EstimatesJson, names: Names, width: int) -> Group
     for title, terms in by_outcome(estimates, names):
         parts += [Text(f"{title}:", "bold"), *_terms(estimates, terms, names, width), Text()]
     legend = f"SE is the standard error of the logarithm of the {MEASURES[estimates['regression']]}. "
-    head, lines = site_rows(estimates, names)
-    sites = _table(*head)
-    for line in lines:
-        sites.add_row(*map(Text, line))
+    sites = figures_table(*site_rows(estimates, names))
     holds = HOLDS.format(null=int(has_ratios(estimates)))
     return Group(*parts, Text(f"{legend * has_ratios(estimates)}{SAFE} {holds}"), "", sites)
 
 
 def _terms(estimates: EstimatesJson, terms: Sequence[TermJson], names: Names, width: int) -> list[RenderableType]:
-    """The sites on which a finding depends stand in a last column if that fits, and else below the table.
-
-    If the table is still too wide, the safe intervals and the verdicts get a second one.
-    """
-    lines, remarks = [], []
+    """If one table would be too wide, the safe intervals and the verdicts get a second one."""
+    lines, remarks = [], list[Text]()
     for term in terms:
         value, interval = figures(term, as_ratio=has_ratios(estimates))
         error = "–" if term["standard_error"] is None else f"{term['standard_error']:#.3g}".rstrip(".")
         answer, sites = verdict(term, names)
         safe = safe_figures(term, as_ratio=has_ratios(estimates))
         lines.append([term["term"], value, error, term["gap"] or interval, p_value(term), safe, answer])
-        remarks.append(sites)
+        remarks += [Text(f"{term['term']}: {sites}")] * bool(sites)
     head = "term", MEASURES[estimates["regression"]], "SE", "95% CI", "p", "safe interval", "holds"
-    wide = _table(*head)
-    wide.add_column("")
-    for line, remark in zip(lines, remarks, strict=True):
-        wide.add_row(*map(Text, (*line, remark)))
-    if fits(wide, width):
-        return [wide]
 
     def part(start: int, end: int) -> Table:
-        table = _table(head[0], *head[start:end])
-        for line in lines:
-            table.add_row(*map(Text, (line[0], *line[start:end])))
-        return table
+        return figures_table([head[0], *head[start:end]], ([line[0], *line[start:end]] for line in lines))
 
-    whole = part(1, 7)
-    tables: list[RenderableType] = [whole] if fits(whole, width) else [part(1, 5), Text(), part(5, 7)]
-    below = [Text(f"{line[0]}: {remark}") for line, remark in zip(lines, remarks, strict=True) if remark]
-    return [*tables, *[Text()] * bool(below), *below]
-
-
-def _table(first: str, *headings: str) -> Table:
-    table = Table(box=None, pad_edge=False, collapse_padding=True)
-    table.add_column(first, overflow="fold")
-    for heading in headings:
-        table.add_column(heading, justify="right", overflow="fold")
-    return table
+    tables: list[RenderableType] = [whole] if fits(whole := part(1, 7), width) else [part(1, 5), Text(), part(5, 7)]
+    return [*tables, *[Text()] * bool(remarks), *remarks]

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 
 from rich.console import Group
-from rich.table import Table
 from rich.text import Text
 
+from p2pnode.cli.rendering.cells import figures_table
 from p2pnode.cli.rendering.names import Names
 from p2pnode.node.final_weights.preferred_words import by_model, caution, comparison, likewise
 from p2pnode.outputs.left_out import LeftOutJson, OverSitesJson
@@ -49,10 +49,7 @@ def preferred_lines(by_site: Mapping[str, PreferredJson]) -> Text:
 def new_site_table(content: LeftOutJson, names: Names) -> Group:
     """Returns each site's score of the model without it, and their summary."""
     measure = content["measure"]
-    table = Table(box=None, pad_edge=False)
-    table.add_column("site left out", overflow="fold")
-    for heading in ("samples", measure, "95% CI"):
-        table.add_column(Text(heading), justify="right", overflow="fold")
+    table = figures_table(["site left out", "samples", measure, "95% CI"])
     for site in content["sites"]:
         cells = ["–"] * 3
         if one := site["validation"]:

@@ -74,7 +74,7 @@ class Progress(_Display):
         if isinstance(self._live, Live):
             # The clock comes before the table, because a terminal cuts off the end of a long table.
             clock = f"{seconds:.0f} s" + (f", {run}" if run else "") + left
-            first = Headlines(headlines_of(nodes), every_proof=False)
+            first = Headlines(headlines_of(nodes), commands=False)
             self._live.update(Group(first, Text(clock, style="dim"), _live_table(nodes, self._plan)))
         else:
             self._print((f"{run}: " if run else "") + _line(nodes, self._plan) + left, f"{seconds:4.0f} s  ")

@@ -1,18 +1,22 @@
 """Shows the summary of a finished testnet."""
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from rich import box
 from rich.table import Table
 from rich.text import Text
 
-from p2pnode.cli import scores, unequal_sites
+from p2pnode.cli import scores
 from p2pnode.cli.console import fits
 from p2pnode.cli.rendering.cells import backdoor_success, exit_code, few, mib, privacy_spent, used_by_peers
 from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.monitoring.members.words import account_in, describe_effect
+from p2pnode.monitoring.situation.words import unit_of
+from p2pnode.outputs.joining import JoinedSiteJson
+from p2pnode.outputs.preferred import VERDICT_CODE
 from p2pnode.outputs.summary import (
     AlarmsJson,
     AttackerJson,
@@ -24,6 +28,11 @@ from p2pnode.outputs.summary import (
 )
 from p2pnode.sitedata.wording import counted
 from p2pnode.system.user_text import number
+
+_WEIGHT_CODES = ("run.weight-capped", "run.weights-slow-learning")
+
+_FIGURE = re.compile(r"('[^' ][^']*')|[0-9][0-9.,]*")
+"""A number, or else a quoted name, whose digits are no figures."""
 
 
 def opening(result: SummaryJson) -> Headlines:
@@ -83,16 +92,68 @@ def summary(result: SummaryJson, width: int) -> Table:
     return table
 
 
-def _usage_warnings(nodes: Sequence[HonestNodeJson]) -> list[str]:
-    """One line for each kind of problem."""
-    affected: dict[str, list[tuple[str, str | None]]] = {}
+def _once_each(found: Iterable[tuple[str, str, object]]) -> dict[str, str]:
+    """Takes kinds, nodes and texts. Each kind gets the text of its first node, and the names of the other nodes."""
+    kinds: dict[str, dict[str, object]] = {}
+    for kind, node, text in found:
+        kinds.setdefault(kind, {}).setdefault(node, text)
+    lines = {}
+    for kind, by_node in kinds.items():
+        first, *others = by_node
+        lines[kind] = f"{first}: {by_node[first]}" + f". Likewise {few(others, 8)}" * bool(others)
+    return lines
+
+
+def warning_lines(nodes: Sequence[HonestNodeJson]) -> list[str]:
+    """Returns a line for each reason why sites count less than they should."""
+    found: list[tuple[str, str, object]] = []
     for node in nodes:
         if (used := node.get("used_by_peers")) and (problem := used.get("problem")):
-            affected.setdefault(problem, []).append((node["name"], used["warning"]))
-    return [
-        f"{problem:<13} {name}: {warning}" + (f". Likewise {few([other for other, _ in others])}" if others else "")
-        for problem, ((name, warning), *others) in affected.items()
-    ]
+            found.append((problem, node["name"], used["warning"]))
+        of_weights = (one for one in node.get("findings") or () if one["code"] in _WEIGHT_CODES)
+        found += [("weights", node["name"], one["message"]) for one in of_weights]
+    return [f"{label:<13} {line}" for label, line in _once_each(found).items()]
+
+
+def verdicts(nodes: Sequence[HonestNodeJson]) -> Iterable[str]:
+    """Returns each kind of verdict once. A preferred model opens the summary instead."""
+    return _once_each(
+        (one["code"], node["name"], f"{one['message']} [{one['code']}]")
+        for node in nodes
+        for one in node.get("findings") or ()
+        if one["code"].startswith("verdict.") and one["code"] != VERDICT_CODE
+    ).values()
+
+
+def notes(result: SummaryJson) -> list[str]:
+    """Returns the nodes' notes. Those on data that differ only in their figures are one; the summary's file has all."""
+    of_data = (
+        (_FIGURE.sub(r"\1", note), node, note) for node, own in result.get("data_notes", {}).items() for note in own
+    )
+    return [*_once_each(of_data).values(), *result.get("script_notes", ()), *result.get("device_notes", ())]
+
+
+def calibration_lines(nodes: Sequence[HonestNodeJson], sites: Sequence[JoinedSiteJson] = ()) -> list[str]:
+    """Returns a heading, and a line for each site that has measured its calibration. `sites` name their tables."""
+    found = {node["name"]: one for node in nodes if (one := node.get("calibration"))}
+    if not found:
+        return []
+    from p2pnode.sitedata.evaluation import measures  # it loads numpy
+
+    of = next(iter(found.values()))["of"]
+    form, width = measures.number_format(of), max(map(len, found))
+    tables = {site["name"]: site["table"] for site in sites}
+    lines = [f"calibration   the mean of {of} on each site's test rows"]
+    for name, calibration in found.items():
+        mean = calibration["overall"]
+        line = f"{name:<{width}} {mean['predicted']:{form}} predicted, {mean['observed']:{form}} observed"
+        if calibration["biased"]:
+            line += ": too high" if mean["predicted"] > mean["observed"] else ": too low"
+            line += f" for {tables[name]}" if tables.get(name) else ""
+        lines.append(f"{'':<13} {line}")
+    if any(calibration["biased"] for calibration in found.values()):
+        lines.append(f"{'':<13} {measures.remedy(of)}")
+    return lines
 
 
 def perturbations(result: SummaryJson) -> Table:
@@ -140,7 +201,7 @@ def closing(result: SummaryJson, path: Path) -> Text:
         *_alarm_lines(alarms),
         *_metrics(result["honest"]),
         *(f"{label:<13} {text}" for label, text in scores.lines(result.get("scores")).items()),
-        *unequal_sites.calibration_lines(result["honest"], compared),
+        *calibration_lines(result["honest"], compared),
         f"disagreement  {number(result['disagreement'], '.4f')}",
         *([f"model         {convergence(result['newton'])}"] if "newton" in result else []),
         *_certified(result["honest"]),
@@ -149,8 +210,7 @@ def closing(result: SummaryJson, path: Path) -> Text:
         *_devices(result.get("devices", {})),
         f"time          {result['seconds']:.1f} s, first step after {result['startup_seconds']:.1f} s, {rate} steps/s",
         *[f"{row['name']:<13} {_attacker(row, result)}" for row in result["attackers"]],
-        *_usage_warnings(result["honest"]),
-        *unequal_sites.weight_lines(result["honest"]),
+        *warning_lines(result["honest"]),
         f"evidence      {proof}",
         *([f"expelled      {', '.join(expelled)}"] if expelled else []),
         f"summary       {path}",
@@ -226,7 +286,7 @@ def _alarm_lines(alarms: AlarmsJson | None) -> list[str]:
 
 def _attacker(row: AttackerJson, result: SummaryJson) -> str:
     rule = "bounded sum" if result.get("collusion") else result["exchanges"][0]["rule"]
-    unit = "step" if row["exchanges"] == result["steps"] else "exchange"
+    unit = unit_of(result.get("scores")) if row["exchanges"] == result["steps"] else "exchange"
     text = f"its false vectors reached the {rule} in {row['aggregated']} of {counted(row['exchanges'], unit)}"
     seen = (one for one in account_in(result)["members"] if one["name"] == row["name"])
     return "; ".join([text, *(clause for one in seen for clause in describe_effect(one["weight"], one["pull"]))])

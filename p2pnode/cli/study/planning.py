@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from p2pnode.cli import options
-from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.console import print_notes, print_result, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, Repeated, flatten_options
@@ -133,7 +133,7 @@ def plan(
     estimate["sole_relays"] = relays
     print_result(estimate, lambda _: forecast(estimate), as_json=as_json)
     for relay in relays:
-        print_status("[yellow]note[/]", f"the network stops if the relay {relay} does. Remedy: add a second relay")
+        print_notes(f"the network stops if the relay {relay} does. Remedy: add a second relay")
 
 
 def _refuse_training_options(chosen: Choices, script: Sequence[str], device: str | None) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.cli import options
-from p2pnode.cli.console import answer, people, print_findings, print_result
+from p2pnode.cli.console import answer, people, print_notes, print_result
 from p2pnode.cli.draft.data_options import refuse_unread_pictures
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, Repeated, flatten_options
@@ -243,7 +243,7 @@ def _simulate(sweep: Sweep, seeds: range, *, show: bool, as_json: bool) -> None:
         stepped = None if sweep.train is None else bar.advance
         tally = run_all(sweep, seeds, lambda so_far: bar.show(so_far.runs * each, len(so_far.broken)), stepped)
     if sweep.train is not None and tally.smaller_batches:
-        print_findings([batch_note(sweep.train.local_batch, tally.smaller_batches, sweep.nodes)])
+        print_notes(batch_note(sweep.train.local_batch, tally.smaller_batches, sweep.nodes))
     result = summary(sweep, tally, began)
     print_result(result, results.simulation, as_json=as_json)
     lines = results.violations(result)

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 import typer
 from rich.progress import Progress
 
-from p2pnode.cli.console import people, print_result, print_status
+from p2pnode.cli.console import people, print_notes, print_result
 from p2pnode.cli.options import AsJson, DataDir
 from p2pnode.cli.rendering import results
 from p2pnode.training.tasks.registry import TASKS
@@ -54,7 +54,7 @@ def sign(
             data, data_dir, out, keys, budget, share, method, lambda done: progress.update(bar, completed=done)
         )
     if result["note"]:
-        print_status("[yellow]note[/]", result["note"])
+        print_notes(result["note"])
     print_result(result, results.signed_data, as_json=as_json)
 
 

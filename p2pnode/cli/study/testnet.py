@@ -11,14 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.aggregation.registry import own_rule_file
-from p2pnode.cli import scores
-from p2pnode.cli.console import answer, people, print_status
+from p2pnode.cli.console import answer, people, print_notes, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Compare, Data
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Repeated, flatten_options
 from p2pnode.cli.inspect.comparison import choices, joining
-from p2pnode.cli.inspect.estimates import print_notes
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.cli.rendering import testnet as testnet_view
 from p2pnode.cli.rendering.account import account_table
@@ -26,8 +24,7 @@ from p2pnode.cli.rendering.estimates import estimate_tables
 from p2pnode.cli.rendering.left_out import new_site_table, preferred_lines
 from p2pnode.cli.rendering.progress import Progress
 from p2pnode.cli.script_words import TakesScript, script_of
-from p2pnode.cli.study.testnet_notes import Notes
-from p2pnode.config.settings.declaration import Choices, Tell
+from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import OPTIONS, choose
 from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
@@ -201,9 +198,8 @@ def run_testnet(
         scripts.refuse_with_script(unused)
     if perturbing.perturb is not None and data.table:
         chosen = _with_gradient_descent(chosen, perturbing.perturb)
-    notes = Notes()
     plan = replace(
-        _plan(out, committee, chosen, data, stall, tensorboard, script, machines, notes.tell),
+        _plan(out, committee, chosen, data, stall, tensorboard, script, machines),
         compare=compare,
         relay=machines.relay,
     )
@@ -226,12 +222,13 @@ def run_testnet(
         if perturbations is not None:
             answer.print(testnet_view.perturbations(summary))
         _print_results(summary, plan.out)
-    notes.print_after(summary)
+    print_notes(*testnet_view.notes(summary))
     if script and not as_json:
         has_gap = any(node["accuracy"] is None and node["loss"] is None for node in summary["honest"])
         hint = "; network.report(…) fills the table" * has_gap
         print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt{hint}")
-    scores.print_verdicts(summary.get("honest", ()))
+    for verdict in testnet_view.verdicts(summary.get("honest", ())):
+        print_status("[bold yellow]verdict[/]", verdict)
     for failure in summary.get("failures", ()):
         print_status("[bold red]broken[/]", failure)
     if summary.get("failures"):
@@ -248,8 +245,7 @@ def _print_results(summary: SummaryJson, folder: Path) -> None:
         with suppress(P2PNodeError):  # `estimates` and the report give the reason
             estimates = testnet.estimates()
     if "joining" in summary:
-        # Beside the estimates, a reader would take the model's coefficients for them.
-        answer.print(joining(summary["joining"], answer.width, names, coefficients=estimates is None))
+        answer.print(joining(summary["joining"], answer.width, names))
     answer.print(choices(summary.get("honest", ())), end="")
     if (left_out := testnet.left_out()) is not None:
         answer.print(new_site_table(left_out, names))
@@ -257,7 +253,7 @@ def _print_results(summary: SummaryJson, folder: Path) -> None:
         answer.print(estimate_tables(estimates, names, answer.width), "")
     answer.print(testnet_view.closing(summary, NetworkFolder(folder).summary), soft_wrap=True)
     if estimates is not None:
-        print_notes(estimates)
+        print_notes(*estimates["notes"])
 
 
 def plan_script(trial: Trial, out: Path) -> TestnetConfig:
@@ -266,7 +262,7 @@ def plan_script(trial: Trial, out: Path) -> TestnetConfig:
     chosen = choose(**{name: value for name, value in stated.items() if value is not None}, **trial.options)
     committee = TestnetNodes(trial.nodes, trial.byzantine, trial.f, ",".join(trial.attack) or None)
     machines = Machines(device=trial.device)
-    return _plan(out, committee, chosen, Data(), None, None, trial.script or (), machines, Notes().tell)
+    return _plan(out, committee, chosen, Data(), None, None, trial.script or (), machines)
 
 
 def _plan(
@@ -278,7 +274,6 @@ def _plan(
     tensorboard: Path | None,
     script: tuple[str, ...],
     machines: Machines,
-    tell: Tell,
 ) -> TestnetConfig:
     from p2pnode.testbed.testnet import placement
     from p2pnode.testbed.testnet.scripts import require_no_attack_on_data
@@ -296,11 +291,11 @@ def _plan(
         require_no_attack_on_data(names(committee.attack) if committee.attack else ())
     devices = _devices(machines, script)
     trial = scripts.Trial(nodes, variables=placement.script_variables(devices, placement.probed_node(devices)))
-    drafted = draft_network(chosen, f, data, script, trial, near=out, tell=tell)
+    drafted = draft_network(chosen, f, data, script, trial, near=out)
     if drafted.found is not None:
         offered, devices = devices, placement.followed(machines.device, devices, drafted.found.devices)
         if note := placement.unused_gpus(offered, drafted.found.devices):
-            print_status("[yellow]note[/]", note)
+            print_notes(note)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, start = (None, None) if spec is None else (spec.source, spec.start)
     if spec is not None and source is None and is_code_reference(chosen.task):
@@ -336,11 +331,11 @@ def _plan(
     require_sizes(attacks, stated=bool(values["recipe"]["gradient_weighting"] or values["recipe"]["tensor_sizes"]))
     if committee.attack is not None and not byzantine:
         text = f"--attack {committee.attack}: it has no effect, as no node starts Byzantine"
-        print_status("[yellow]note[/]", Finding("conflict.attack.byzantine", "note", text, "add --byzantine 1"))
+        print_notes(Finding("conflict.attack.byzantine", "note", text, "add --byzantine 1"))
     if byzantine > f:
-        print_status("[yellow]note[/]", f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
+        print_notes(f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
         if committee.byzantine is None:
-            print_status("[yellow]note[/]", "a testnet has one attacker by default; --byzantine 0 leaves it out")
+            print_notes("a testnet has one attacker by default; --byzantine 0 leaves it out")
     folder = data_folder(chosen.task, chosen.data_dir)
     if chosen.data_dir is not None and not chosen.data_dir.is_dir():
         remedy = TASKS[chosen.task].remedy if chosen.task in TASKS else "name their folder"
@@ -368,7 +363,7 @@ def _plan(
         devices=devices,
         fits_batch=chosen.local_batch is None,
         adapts_stall=stall is None,
-        tell=tell,
+        tell=print_notes,
     )
 
 

@@ -43,6 +43,7 @@ class AccountTerms:
         blur: How far the members' models may differ before a step, as a share of a usual update. Each node may leave
             out other f of the gathered models, by its own judge or because they are late.
         me: The name of this node, from whose own model it measures all updates.
+        unit: The recipe's word for a step.
     """
 
     not_compared: str | None = None
@@ -52,6 +53,7 @@ class AccountTerms:
     can_spare_one: bool = True
     blur: float = 0.0
     me: str | None = None
+    unit: str = "step"
 
     @classmethod
     def of(cls, genesis: Genesis, config: NodeConfig) -> Self:
@@ -65,6 +67,7 @@ class AccountTerms:
             can_spare_one=_can_spare_one(genesis),
             blur=genesis.f / genesis.committee.gather_quorum if mixes_models else 0.0,
             me=config.name,
+            unit="step" if is_asynchronous else "round",
         )
 
     def counts(self, one: Outlier) -> bool:
@@ -114,7 +117,7 @@ def account_of(
         best_step = None if harm is None else harm["best_step"] or 0
         found = [one for one in outliers(figures, best_step, harmed=harmed) if terms.counts(one)]
         for one in found if terms.is_defended else clearest_minority(found, len(figures)):
-            seen[one.member][one.trait] = "lately " * one.is_recent + _describe(one) + one.when
+            seen[one.member][one.trait] = "lately " * one.is_recent + _describe(one, terms.unit) + one.when(terms.unit)
     for entry in lowered:
         if seen[entry["member"]] and entry["factor"] <= _LOWERED_MAX:
             seen[entry["member"]]["lowered"] = "the judges have lowered its weight"
@@ -170,11 +173,11 @@ def _member(name: str, figures: Figures, seen: Mapping[Trait, str]) -> MemberAcc
     }
 
 
-def _describe(one: Outlier) -> str:
+def _describe(one: Outlier, unit: str) -> str:
     figures = f"{round(one.value, _DECIMALS):+.2f}, theirs {one.usual:+.2f}"
     match one.trait:
         case "idle":
-            return f"it sent an empty update in about {1 - one.value:.0%} of the steps"
+            return f"it sent an empty update in about {1 - one.value:.0%} of the {unit}s"
         case "long" | "short":
             return f"its updates are {describe_length(_ratio(one.value))} times as long as the median one"
         case "disagrees":

@@ -123,14 +123,13 @@ class Outlier:
     until: int | None = None
     is_sudden: bool = False
 
-    @property
-    def when(self) -> str:
-        """Words that follow a description of the figures."""
+    def when(self, unit: str) -> str:
+        """Words that follow a description of the figures. `unit` is the recipe's word for a step."""
         if self.is_sudden:
-            return f", after a sudden change shortly before step {self.since}"
+            return f", after a sudden change shortly before {unit} {self.since}"
         if self.until is not None:
-            return f" at worst, from about step {self.since or 0} to {self.until}, but no longer"
-        return "" if self.since is None else f", since about step {self.since}"
+            return f" at worst, from about {unit} {self.since or 0} to {self.until}, but no longer"
+        return "" if self.since is None else f", since about {unit} {self.since}"
 
 
 def outliers(

@@ -24,6 +24,9 @@ _HARM = {
     "lasting": "The model has suffered",
 }
 
+_CUT_MIN = 0.01
+"""The words mention no smaller cut by the rule."""
+
 _EXACT_LENGTH_MAX = 1000
 """A step's length is capped, so a mean beyond this factor is only a bound."""
 
@@ -65,7 +68,7 @@ def describe_length(ratio: float) -> str:
 
 def describe_effect(weight: float | None, pull: float | None) -> list[str]:
     """Returns a clause for each of these figures that is known. A full pull alone would hide what the rule has cut."""
-    cut = [] if weight is None else [f"the rule has cut its updates by {max(0, 1 - weight):.0%}"]
+    cut = [] if weight is None or 1 - weight < _CUT_MIN else [f"the rule has cut its updates by {1 - weight:.0%}"]
     return cut if pull is None else [*cut, f"its pull is {pull:.0%} of an equal one"]
 
 

@@ -244,7 +244,7 @@ class Worker(ABC):
             scores[self.model_step] = final
         judged, harm = self._last_harm
         if scores != judged:
-            harm = harm_of(self._config.name, scores, is_final=self._steps in scores)
+            harm = harm_of(self._config.name, scores, is_final=self._steps in scores, unit=self._account_terms.unit)
             self._last_harm = scores, harm
         is_ruined = any(one.kind in ("rolled back", "weights exploded") for one in self.verdicts)
         if (harm is None and self.work.has_diverged) or (is_ruined and (harm is None or harm["level"] == "none")):

@@ -1,4 +1,3 @@
-import shlex
 from dataclasses import asdict
 from io import StringIO
 from pathlib import Path
@@ -13,7 +12,6 @@ from p2pnode.cli.rendering import plan as plan_view
 from p2pnode.cli.rendering import progress as progress_view
 from p2pnode.cli.rendering import testnet as testnet_view
 from p2pnode.cli.rendering.account import account_table
-from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.cli.rendering.progress import Progress
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.members.words import account_in
@@ -123,13 +121,9 @@ def test_summary_names_a_failure_first_and_then_every_proof_and_the_expelled_mem
     assert "against node54, 1 file\nexpelled      node63\n" in closing
 
 
-def test_command_that_a_live_display_must_break_is_still_one_command():
-    one = proof("node4", home="my runs/node0")
-    shown = printed(Headlines([{"kind": "proven", "text": "node4 equivocated.", "proofs": [one]}]), 70)
-    command = shown.partition("\nverify")[2]
-    assert command.count("\n") > 1
-    assert shlex.split(command.replace("\\\n", "")) == shlex.split(one["check"])
-    assert all(line.endswith("\\") for line in command.splitlines()[:-1])
+def test_notes_that_differ_only_in_figures_are_one():
+    of_nodes = {"a": ["91% of 'x1'"], "b": ["7.5% of 'x1'"], "c": ["91% of 'x2'"]}
+    assert testnet_view.notes({"data_notes": of_nodes}) == ["a: 91% of 'x1'. Likewise b", "c: 91% of 'x2'"]
 
 
 @pytest.mark.parametrize(

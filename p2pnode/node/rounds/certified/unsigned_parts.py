@@ -7,9 +7,10 @@ torch.
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
-from p2pnode.outputs.export import VerifiedJson
+if TYPE_CHECKING:
+    from p2pnode.node.rounds.certified.certificate import Verified
 
 _ABSENT_SHOWN_MAX = 3
 
@@ -35,7 +36,7 @@ class Remark:
         return f"{', '.join(shown)}{more}: {self.reason}"
 
 
-def remarks(models: Iterable[VerifiedJson]) -> list[Remark]:
+def remarks(models: Iterable[Verified]) -> list[Remark]:
     """Returns the remarks on these models together. The names that concern the fewest models come first."""
     counts: dict[Remark, Counter[str]] = defaultdict(Counter)
     for model in models:
@@ -44,23 +45,23 @@ def remarks(models: Iterable[VerifiedJson]) -> list[Remark]:
     return [replace(kind, names=sorted(names, key=names.__getitem__)) for kind, names in counts.items() if names]
 
 
-def _of_model(model: VerifiedJson) -> Iterator[Remark]:
+def _of_model(model: Verified) -> Iterator[Remark]:
     yield Remark(
         "without",
-        [name for name in model["absent"] if name.endswith(_STATISTICS)],
+        [name for name in model.absent if name.endswith(_STATISTICS)],
         "the folder lacks these signed statistics. If training moved them, it gives other answers; export it again",
     )
-    source = ("the base model" if model["adapter"] else "tied weights") + " or your own code" * bool(model["part"])
+    source = ("the base model" if model.adapter else "tied weights") + " or your own code" * bool(model.part)
     # Other buffers come first, because training may have changed them too.
-    others = [name for name in model["absent"] if not name.endswith(_STATISTICS)]
+    others = [name for name in model.absent if not name.endswith(_STATISTICS)]
     others.sort(key=lambda name: name.endswith(("weight", "bias")))
     yield Remark("without", others, f"signed, but the loader must take them from {source}")
-    missing = "" if model["adapter"] else ". Nothing shows if one is missing, such as generation_config.json"
-    yield Remark("unsigned", model["unsigned_files"], f"check these as you would the model's code{missing}")
+    missing = "" if model.adapter else ". Nothing shows if one is missing, such as generation_config.json"
+    yield Remark("unsigned", model.unsigned_files, f"check these as you would the model's code{missing}")
     yield Remark(
         "unsigned",
-        model["unsigned_metadata"],
+        model.unsigned_metadata,
         "metadata of the weights, which hold any scaler and the names of classes. An earlier release wrote the folder, "
         "or somebody edited it; export it again",
     )
-    yield Remark("unsigned", model["uncovered"], "each site has its own, so the exporter chose these weights")
+    yield Remark("unsigned", model.uncovered, "each site has its own, so the exporter chose these weights")

@@ -5,7 +5,7 @@ from p2pnode.node.rounds.scores.verdicts import figures_of, has_suffered, is_muc
 from p2pnode.outputs.account import HarmJson
 
 
-def harm_of(site: str, scores: dict[int, Score], *, is_final: bool) -> HarmJson | None:
+def harm_of(site: str, scores: dict[int, Score], *, is_final: bool, unit: str = "step") -> HarmJson | None:
     """Compares the latest of these scores by step with the best one. It returns None without an earlier score.
 
     Harm has lasted if the score before the latest shows it too, or if the run ends with it.
@@ -25,7 +25,7 @@ def harm_of(site: str, scores: dict[int, Score], *, is_final: bool) -> HarmJson 
     start = best if now else valid[0]
     return {
         "level": "none" if not now else "lasting" if is_final or is_harmed(earlier[-1]) else "new",
-        "figures": f"at {site}, it had {figures_of(scores[start])} after step {start}, and has "
-        f"{figures_of(scores[last])} after step {last}",
+        "figures": f"at {site}, it had {figures_of(scores[start])} after {unit} {start}, and has "
+        f"{figures_of(scores[last])} after {unit} {last}",
         "best_step": best,
     }

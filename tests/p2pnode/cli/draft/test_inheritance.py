@@ -99,7 +99,7 @@ def test_stated_shares_of_the_classes_stay_only_with_their_target(
     (tmp_path / "rows.csv").write_text("\n".join(["x,ill,old", *rows]))
     init("net", *["--table=rows.csv"] * 3, "--target=ill", "--balance", f"--class-shares={shares}")
     notes = []
-    monkeypatch.setattr(inheritance, "print_status", lambda *words: notes.append(words))
+    monkeypatch.setattr(inheritance, "print_notes", lambda *words: notes.append(words))
     assert (propose("net/a", option).training.class_shares, bool(notes)) == (then, noted)
 
 

@@ -7,7 +7,7 @@ import pytest
 from rich.console import Console
 
 from p2pnode.cli.inspect.comparison import change_interval, joining
-from p2pnode.cli.unequal_sites import calibration_lines
+from p2pnode.cli.rendering.testnet import calibration_lines
 from p2pnode.sitedata.evaluation.comparison import Scores, compare_scores
 from p2pnode.sitedata.evaluation.measures import calibration
 

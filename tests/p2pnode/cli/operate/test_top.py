@@ -103,7 +103,7 @@ def test_peer_that_is_only_awaited_is_not_named(tmp_path):
 
 
 @pytest.mark.long
-def test_live_display_of_64_nodes_fits_the_terminal_and_begins_with_the_proofs(tmp_path):
+def test_live_display_of_64_nodes_begins_with_the_proofs(tmp_path):
     proofs = [proof(f"node{i}") for i in range(54, 64)]
     status = STATUS | {"evidence": [one["accused"] for one in proofs]}
     rows = [rows_of(tmp_path, status, status)[0] | {"node": f"node{i}"} for i in range(64)]
@@ -111,8 +111,7 @@ def test_live_display_of_64_nodes_fits_the_terminal_and_begins_with_the_proofs(t
     console.print(Overview(rows, headlines([Observation("node0", proofs=proofs)])))
     shown = console.file.getvalue()
     assert shown.startswith("proven        10 members equivocated")
-    assert (len(shown.splitlines()) <= 30, "…" in shown, shown.count("node63")) == (True, False, 1)
-    assert f"and {64 - shown.count('│node')} more" in shown
+    assert ("…" in shown, "verify" in shown, shown.count("│node")) == (False, False, 64)
 
 
 def finish(home, genesis, **result):

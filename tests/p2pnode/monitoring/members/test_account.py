@@ -6,7 +6,7 @@ import pytest
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.members.account import AccountTerms, completed
 from p2pnode.monitoring.members.book import MemberBook
-from p2pnode.monitoring.members.words import findings_of, table_of
+from p2pnode.monitoring.members.words import describe_effect, findings_of, table_of
 from tests.loopback import found_network
 from tests.member_updates import account, book_of, harm, named, scaled
 
@@ -28,6 +28,17 @@ def test_under_masks_the_account_says_that_nobody_can_be_named(tmp_path):
 @pytest.mark.parametrize(("recipe", "least"), [("trimmed", 5), ("consensus", 4)])
 def test_smallest_network_for_its_f_cannot_spare_a_member(tmp_path, recipe, least):
     assert [terms_of(tmp_path / str(n), n, name=recipe).can_spare_one for n in (least, least + 1)] == [False, True]
+
+
+def test_account_of_consensus_counts_in_rounds(tmp_path):
+    unit = terms_of(tmp_path, 5, name="consensus").unit
+    late = account(book_of(scaled(30, since=40), steps=80), unit=unit)
+    assert "since about round" in late["members"][-1]["observation"]
+
+
+def test_cut_that_would_read_as_zero_is_not_mentioned():
+    assert describe_effect(0.998, None) == []
+    assert describe_effect(0.9, None) == ["the rule has cut its updates by 10%"]
 
 
 def test_only_an_extreme_length_stands_out_where_sites_scale_their_updates_by_their_sizes():

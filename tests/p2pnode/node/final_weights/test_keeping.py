@@ -17,6 +17,7 @@ from p2pnode.config.scoring import default_interval, interval_of_script
 from p2pnode.errors import RunFailed
 from p2pnode.monitoring.log import read_log
 from p2pnode.node.rounds.certified import final_model
+from p2pnode.storage.homes.kept_models import file_digest, model_file
 from p2pnode.storage.homes.model_record import KEPT_MAX, KeptScore, Model, ModelRecord
 from tests.loops import Loop, a_model, homes_for
 from tests.quotations import assert_quoted
@@ -84,10 +85,16 @@ def test_verdict_names_the_command_that_exports_the_best_model(tmp_path, call, r
         assert (default, "--kept 36` writes the last" in told) == (best, True)
     [run] = json.loads(call("runs", home.path, "--json")[1])["runs"]
     assert [one["step"] for one in run["kept"] if one["best"]] == [index.best]
-    shutil.rmtree(home.kept)
-    kept = {step: Model(digest="0", score=KeptScore(loss=abs(step - 3), accuracy=1)) for step in (2, 3, 5)}
+    for step in (2, 3, 5):
+        model_file(home, step).write_bytes(b"weights")
+    digest = file_digest(model_file(home, 2))
+    kept = {step: Model(digest=digest, score=KeptScore(loss=abs(step - 3), accuracy=1)) for step in (2, 3, 5)}
     ModelRecord(kept=kept).save(home)
     assert_quoted("docs/operate/recover.md", "run 1 has", call("runs", home.path)[1])
+    model_file(home, 3).write_bytes(b"others")
+    [run] = json.loads(call("runs", home.path, "--json")[1])["runs"]
+    assert [one["step"] for one in run["kept"] if one["damaged"]] == [3]
+    assert call("runs", home.path)[1].count("(damaged)") == 1
 
 
 @long

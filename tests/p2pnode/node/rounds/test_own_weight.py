@@ -7,7 +7,7 @@ from dataclasses import asdict
 import numpy as np
 import pytest
 
-from p2pnode.cli import unequal_sites
+from p2pnode.cli.rendering.testnet import calibration_lines, warning_lines
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.node.rounds.own_weight import OwnWeight
@@ -47,10 +47,10 @@ def test_capped_site_is_warned_once_and_each_site_has_its_calibration(call, tmp_
     mean = json.loads(homes[0].result.read_text())["calibration"]["overall"]
     assert max(mean["observed"], mean["predicted"]) < 0.1, "the site has its own intercept"
     assert logs[0].of("calibration")[0]["predicted"] == mean["predicted"]
-    lines = unequal_sites.calibration_lines([asdict(result) for result in results])
+    lines = calibration_lines([asdict(result) for result in results])
     assert lines[1].endswith(f"a {mean['predicted']:.1%} predicted, {mean['observed']:.1%} observed")
     off = asdict(results[0].calibration) | {"biased": True, "overall": {"predicted": 0.4, "observed": 0.04}}
-    _, line, remedy = unequal_sites.calibration_lines([{"name": "a", "calibration": off}])
+    _, line, remedy = calibration_lines([{"name": "a", "calibration": off}])
     assert (line.endswith("too high"), "--calibrate" in remedy) == (True, True)
     assert_quoted("docs/train/unequal-sites.md", "calibration", "\n".join(lines), r"node\d")
 
@@ -70,7 +70,7 @@ def test_warning_waits_for_enough_rounds_and_reaches_the_testnet_once():
     weight.record(0.5)
     assert weight.warning(is_last=False) is None
     finding = {"code": "run.weight-capped", "message": weight.warning(is_last=True)}
-    [line] = unequal_sites.weight_lines([{"name": name, "findings": [finding] * 2} for name in "ab"])
+    [line] = warning_lines([{"name": name, "findings": [finding] * 2} for name in "ab"])
     assert all(words in line for words in ("a: --average-samples cannot", "kept 50%", "test the model", "Likewise b"))
     for _ in range(19):
         weight.record(1.0)
