@@ -39,7 +39,7 @@ class Row:
 
 @app.command()
 def disk(
-    codec: Annotated[str, typer.Option(help=f"One of {', '.join(CODECS)}.")] = "int4",
+    codec: Annotated[str, typer.Option(help=f"One of {', '.join(CODECS)}.")] = "int2",
     nodes: Annotated[int, typer.Option(min=1, help="Members.")] = 5,
     rounds: Annotated[int, typer.Option(min=1, help="Rounds of the network.")] = 100,
     fit: Annotated[bool, typer.Option("--fit", help="Train by p2pnode.fit, whose checkpoints hold AdamW.")] = False,

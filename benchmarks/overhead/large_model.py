@@ -22,7 +22,7 @@ import typer
 
 from benchmarks.app import AsJson, BenchFailed, Quick, app, report
 from p2pnode.cli.options import one_of
-from p2pnode.config.consensus import CODECS
+from p2pnode.config.consensus import CODECS, DEFAULT_CODEC
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.round_settings import Consensus
 from p2pnode.config.site.home import Home
@@ -32,7 +32,7 @@ from p2pnode.testbed.planning.footprint import Footprint, footprint
 from p2pnode.testbed.testnet.provider import free_ports
 
 DTYPES = ("float32", "bfloat16")
-CODEC = Consensus().codec
+CODEC = DEFAULT_CODEC
 
 LIMIT_S = 3600.0
 """Seconds after which the processes of one measurement count as stuck."""

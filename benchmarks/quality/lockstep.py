@@ -12,6 +12,7 @@ from benchmarks.quality.attackers import attackers_site
 from benchmarks.quality.members import USUAL, Habits, Members
 from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.workloads import Workload
+from p2pnode.config.consensus import DEFAULT_CODEC
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.settings.defaults import SMALL_MODEL
@@ -56,8 +57,8 @@ def resolved_recipe(
     models send float32.
     """
     length = sum(one.numel() for one in work.model().parameters() if one.requires_grad)
-    if codec is None and recipe == "consensus" and not masks and length <= SMALL_MODEL:
-        codec = "float32"
+    if codec is None and recipe == "consensus" and not masks:
+        codec = "float32" if length <= SMALL_MODEL else DEFAULT_CODEC
     settings = RecipeSettings(name=recipe, rule=rule, codec=codec, local_steps=local_steps, secure_aggregation=masks)
     return settings.for_new_network().recipe(_committee(work, f, recipe))
 

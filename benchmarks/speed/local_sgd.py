@@ -20,6 +20,7 @@ from benchmarks.speed.rounds import run_ddp
 from benchmarks.support.ddp_baseline import LR, MOMENTUM, Run
 from benchmarks.support.networks import run_testnet
 from p2pnode.cli.options import names
+from p2pnode.config.consensus import DEFAULT_CODEC
 from p2pnode.config.settings.differences import shortest_codec
 from p2pnode.outputs.summary import SummaryJson
 from p2pnode.testbed.testnet.netns import NetnsProvider
@@ -100,7 +101,7 @@ def local_sgd(
             for system, peer in peers.items():
                 longest = replace(peer, steps=_SEARCHED_ROUNDS[-1] * local_steps, accuracy=accuracy)
                 learned[system] = run_ddp(longest, hosts).seconds
-            learned["consensus"] = _seconds_to(accuracy, run, hosts)
+            learned |= {system: _seconds_to(accuracy, system, run, hosts) for system in costs}
     seconds = {system: median(each) for system, each in taken.items()}
     best = min(seconds[system] for system in peers)
     rows = []
@@ -115,8 +116,11 @@ def _run_nodes(system: str, run: Run, rounds: int, hosts: NetnsProvider | None) 
     f, source = (run.world - 1) // 4, None if run.task in TASKS else run.task
     training = {"task": defaults_of(run.task).name, "steps": rounds, "local_batch": run.batch}
     recipe = {"name": system.split()[0], "local_steps": run.local_steps, "overlap": system == OVERLAP}
-    if is_chained := system == "trimmed" and run.task != "digits":  # That model is too small for a codec.
+    is_large = run.task != "digits"  # That model is too small for a codec.
+    if is_chained := system == "trimmed" and is_large:
         recipe["codec"] = shortest_codec(f)
+    elif recipe["name"] == "consensus":
+        recipe["codec"] = DEFAULT_CODEC if is_large else "float32"
     values = {"f": f, "recipe": recipe, "training": {**training, "lr": LR, "momentum": MOMENTUM}}
     clock, provider = _ProcessorClock(), hosts or ProcessProvider()
     summary, finished = run_testnet(values, run.world, run.data_dir, watch=clock.read, source=source, provider=provider)
@@ -149,9 +153,9 @@ class _ProcessorClock:
         return float(after - before) / (ended - began)
 
 
-def _seconds_to(accuracy: float, run: Run, hosts: NetnsProvider | None) -> float:
+def _seconds_to(accuracy: float, system: str, run: Run, hosts: NetnsProvider | None) -> float:
     for rounds in _SEARCHED_ROUNDS:
-        summary, *_ = _run_nodes("consensus", run, rounds, hosts)
+        summary, *_ = _run_nodes(system, run, rounds, hosts)
         if (summary["accuracy_min"] or 0) >= accuracy and summary["steps_per_second"]:
             return (rounds - 1) / summary["steps_per_second"]
-    raise BenchFailed(f"consensus did not reach {accuracy:g} in {rounds} rounds. Remedy: choose a lower --accuracy")
+    raise BenchFailed(f"{system} did not reach {accuracy:g} in {rounds} rounds. Remedy: choose a lower --accuracy")

@@ -130,7 +130,7 @@ def measure(length: int, updates: int, codec: str, threads: int, rounds: int) ->
 def passes(
     parameters: Annotated[int | None, typer.Option(min=8, help="Of the model. Default: 100 million.")] = None,
     updates: Annotated[int, typer.Option(min=2, help="In a round, with the site's own.")] = 5,
-    codec: Annotated[str, typer.Option(help=f"Of the updates: {', '.join(CODECS)}.")] = "int4",
+    codec: Annotated[str, typer.Option(help=f"Of the updates: {', '.join(CODECS)}.")] = "int2",
     threads: Annotated[int, typer.Option(min=1, help="To compare with one thread.")] = 2,
     rounds: Annotated[int | None, typer.Option(min=1, help="With each number of threads.")] = None,
     quick: Quick = False,

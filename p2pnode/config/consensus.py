@@ -10,8 +10,11 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import SIGNED_ECHO_BROADCAST, Committee
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
-CODECS = ("int4", "int8", "float32", "sparse")
+CODECS = ("int2", "int4", "int8", "float32", "sparse")
 """The encodings of an update; see `p2pnode.updates.codecs`."""
+
+DEFAULT_CODEC = "int2"
+"""A new genesis with a large model states this one."""
 
 COORDINATE_RULES = ("trimmed-mean", "median")
 

@@ -102,7 +102,7 @@ def _last_change(genesis: Values) -> int:
 
 
 def _to_revision_10(genesis: Values) -> Values | None:
-    """The default rule of `consensus` has new judges, and masks have another vote on the bound.
+    """The default rule of `consensus` has new judges, masks have another vote on the bound, and `sparse` other blocks.
 
     With f = 0, that rule has no judges either way, but its `accounts` in the common state have changed. The sums
     of Newton's method have other rows unless they are masked, so that method begins anew.
@@ -117,7 +117,7 @@ def _to_revision_10(genesis: Values) -> Values | None:
     elif recipe.get("secure_aggregation"):
         has_changed = genesis["f"] > 0 and not recipe.get("shared_noise")
     else:
-        has_changed = recipe["rule"].endswith("judged-huber-mean")
+        has_changed = recipe["rule"].endswith("judged-huber-mean") or recipe.get("codec") == "sparse"
     return genesis | {"recipe": recipe | {"revision": 10}} if has_changed else None
 
 

@@ -5,6 +5,8 @@ arrives, the site sets its progress p = now − w aside, and the model is at θ.
 update is still a difference from θ, so the peers see nothing new, and each step is in exactly one update.
 
 Returning to the old common model instead would make every update a round late, which the outer momentum amplifies.
+
+Overlap is no default. Steps from w are further from θ, which costs unlike sites accuracy even in long runs.
 """
 
 from collections.abc import Mapping, Sequence

@@ -55,12 +55,14 @@ class UpdateFormat:
 
     Attributes:
         nbytes: the size of every payload, in bytes.
+        compressible_bytes: how many of them a forecast expects the links' lossless compression to save.
     """
 
     def __init__(self, codec: str, length: int) -> None:
         self.codec = CODECS[codec]
         self.length = length
         self.nbytes = self._offset(length)
+        self.compressible_bytes = length // BLOCK * (self.codec.block_bytes - self.codec.compressed_bytes)
 
     def is_valid(self, payload: Bytes) -> bool:
         """Returns whether a peer's bytes are a well-formed update: they have the right size, and decode to bounded

@@ -43,7 +43,7 @@ def test_environments_differ():
     assert all(one != other for one, other in zip(new, old, strict=True))
 
 
-@pytest.mark.parametrize("options", ["--nodes 4 --codec int4", "--nodes 5 --secure-aggregation --keep-best"])
+@pytest.mark.parametrize("options", ["--nodes 4 --codec int2", "--nodes 5 --secure-aggregation --keep-best"])
 def test_scripts_under_attack(tmp_path, warm, options):
     script = ["sh", "-c", EITHER, ROOT / "examples/own_loop.py", *PYTHONS]
     p2pnode(NEW, "testnet", *options.split(), "--attack=ipm=10", "--steps=12", f"--out={tmp_path}/net", "--", *script)

@@ -49,7 +49,7 @@ def test_overlapping_sites_weigh_too(tmp_path, usual):
 
 @pytest.mark.parametrize(("nodes", "make"), [(1, ADAM), (3, SGD)], ids=["single site", "SGD"])
 def test_single_site_and_sites_with_sgd_keep_their_bits(tmp_path, nodes, make):
-    homes = (word_homes(tmp_path / str(weighs), nodes, weighs=weighs, codec="int4") for weighs in (True, False))
+    homes = (word_homes(tmp_path / str(weighs), nodes, weighs=weighs, codec="int2") for weighs in (True, False))
     assert_same(*(trained(each, make_optimizer=make) for each in homes))
 
 

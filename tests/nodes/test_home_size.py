@@ -111,8 +111,8 @@ def test_late_member_catches_up_with_peers_that_have_dropped_its_round(tmp_path,
 @pytest.mark.parametrize(
     ("codec", "moments", "nodes", "models"),
     [
-        *((codec, 0, 5, 12) for codec in ("sparse", "int4", "int8", "float32")),
-        *((codec, 2, 5, 12) for codec in ("sparse", "int4", "int8")),
+        *((codec, 0, 5, 12) for codec in ("int2", "int8", "float32")),
+        *((codec, 2, 5, 12) for codec in ("int2", "int8")),
         ("float32", 2, 5, 15),
         ("int4", 0, 46, 12),
         ("int4", 0, 128, 23),

@@ -31,7 +31,7 @@ def enlarge(monkeypatch):
     return enlarge
 
 
-@pytest.mark.parametrize("codec", ["int4", "sparse", "float32"])
+@pytest.mark.parametrize("codec", ["int2", "float32"])
 def test_files_change_no_bit_of_the_model(tmp_path, enlarge, codec):
     def trained(name):
         recipe = {"name": "consensus", "local_steps": 2, "patience": 30.0, "codec": codec}

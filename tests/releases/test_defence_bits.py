@@ -49,7 +49,7 @@ LONG = [
         if not ("nnm" in before and "judged" in rule)
     ),
     *((consensus, JUDGED | {"n": 10, "f": 2, "steps": 30, "attack": attack}) for attack in ("undo", "sensitive")),
-    *((consensus, JUDGED | {"codec": codec}) for codec in ("int8", "float32", "sparse")),
+    *((consensus, JUDGED | {"codec": codec}) for codec in ("int2", "int8", "float32", "sparse")),
     *((consensus, JUDGED | {"length": length}) for length in (999, 1000, 33000)),
     *((consensus, JUDGED | {"steps": steps}) for steps in (1, 9, 10)),
     (consensus, STEADY | {"attack": "sensitive"}),

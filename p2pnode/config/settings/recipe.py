@@ -448,7 +448,7 @@ class RecipeFields(GenesisTable):
     codec: Annotated[
         str | None,
         Setting(
-            f"Encoding of updates in consensus: {', '.join(consensus.CODECS)}; default: {Consensus().codec}. "
+            f"Encoding of updates in consensus: {', '.join(consensus.CODECS)}; default: {consensus.DEFAULT_CODEC}. "
             "In trimmed, of a model's difference from the sender's last one: int4, or int8 if f > 1; float32 sends "
             "whole models. A new network with a small model has float32. "
             "Without --recipe, this option selects consensus.",

@@ -215,8 +215,9 @@ class LearningReplica:
     def replay(self, rounds: Iterable[Mapping[PeerId, Payload]]) -> None:
         """Applies today's rule to the rounds that were decided after the checkpoint, before the upgrade.
 
-        Their payloads begin like today's, with the update and any gradient sizes. Masked updates cannot be replayed.
-        The rule's memory then begins anew, so that the state can equal that of a member that has not crashed.
+        Their payloads begin like today's, with the update and any gradient sizes. Masked updates cannot be replayed,
+        nor can those of a codec whose blocks have changed. The rule's memory then begins anew, so that the state can
+        equal that of a member that has not crashed.
         """
         takeover, update = self.takeover, self.update
         assert takeover is not None
@@ -225,6 +226,8 @@ class LearningReplica:
             if (slot := takeover.position).exchange != TRAINING or not isinstance(update, PlainUpdateSection):
                 break
             agreed = self.agreed(slot, updates)
+            if not all(map(update.is_valid, agreed.parts(update).values())):
+                break
             self.model.advance(slot.step, agreed.parts(update), update.sizes_in(agreed))
             takeover.position = self.plan.after(slot)
         for name, array in blank.items():

@@ -199,6 +199,8 @@ def tally(network: Workload) -> OperationCounts:
         # An echo names all headers of its batch. It travels once by itself, and a quorum of them in each certificate.
         names = network.committee.echo_quorum * sum(size**2 for size in batches if size > 1)
         nbytes = cost.bytes // n + HASH_BYTES * names
+        if network.scheme is None:
+            nbytes -= (n - 1) * UpdateFormat(network.recipe.consensus.codec, network.length).compressible_bytes
         return OperationCounts(cost.messages // n, nbytes, vectors, signed, (n - 1) * signed, 1)
     signed = checked = slots = names = 0
     for exchange in network.recipe.exchanges:

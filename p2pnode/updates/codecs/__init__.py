@@ -3,6 +3,11 @@
 from p2pnode.updates.codecs.codec import Codec
 from p2pnode.updates.codecs.floats import Floats
 from p2pnode.updates.codecs.integers import Integers
-from p2pnode.updates.codecs.sparse import LargestSigns
 
-CODECS: dict[str, Codec] = {"int4": Integers(4), "int8": Integers(8), "float32": Floats(), "sparse": LargestSigns(12)}
+CODECS: dict[str, Codec] = {
+    "int2": Integers(4, coarseness=1.25, compressed_bits=2.0),
+    "int4": Integers(4),
+    "int8": Integers(8),
+    "float32": Floats(),
+    "sparse": Integers(4, coarseness=3.0, compressed_bits=1.5),
+}

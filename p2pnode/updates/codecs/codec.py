@@ -29,6 +29,9 @@ class Codec(Protocol):
     block_bytes: int
     """The number of bytes that encode one block of 128 numbers."""
 
+    compressed_bytes: int
+    """What forecasts assume for a block on a link, after the lossless compression."""
+
     def __hash__(self) -> int:
         """Returns a hash of the codec's identity, so that compiled kernels can be cached for each codec."""
         return id(self)

@@ -14,7 +14,7 @@ _LARGEST = int(np.float32(MAGNITUDE_MAX).view(np.uint32))
 class Floats(Codec):
     """The codec without compression: it stores a block of an update as 128 little-endian float32 numbers."""
 
-    block_bytes = 4 * BLOCK
+    block_bytes = compressed_bytes = 4 * BLOCK
 
     def encode(self, values: Vector, out: Bytes) -> None:
         np.clip(values, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=out.view("<f4"))

@@ -1,4 +1,7 @@
-"""Implements the codecs `int4` and `int8`, which quantize an update to 4 or 8 bits per number.
+"""Implements the codecs that quantize an update: `int2`, `int4`, `int8` and `sparse`.
+
+`int2` and `sparse` are entropy-coded quantizers. They have the blocks of `int4`, with such coarse steps that the links'
+lossless compression leaves two bits or fewer. Four fixed levels would cut off large numbers, and have no room for zero.
 
 `p2pnode.arrays.vectors` has another int8 encoding, for whole models. That one rounds at random, because nothing makes
 up for its error. The codecs here take the nearest code, because error feedback makes up for theirs, and they decode
@@ -36,11 +39,18 @@ class Integers(Codec):
 
     The encoder takes the smallest scale that reaches the block's largest magnitude, and then the nearest code for each
     number. Zero stays zero. The code 0 is *spare*: the encoder never uses it.
+
+    Args:
+        coarseness: raises the scale to this multiple of the block's root mean square, which bounds the codes' entropy.
+            It never passes the largest magnitude, so that error feedback sends every number in the end.
+        compressed_bits: what a number then usually takes on a link.
     """
 
-    def __init__(self, bits: int) -> None:
+    def __init__(self, bits: int, coarseness: float = 0.0, compressed_bits: float | None = None) -> None:
         assert bits in (4, 8)
+        self._coarseness = coarseness
         self.block_bytes = _SCALE_BYTES + BLOCK * bits // 8
+        self.compressed_bytes = self.block_bytes if compressed_bits is None else round(BLOCK * compressed_bits / 8)
         self._packed = bits == 4
         self._zero = float(1 << bits - 1)
         self._scale_max = MAGNITUDE_MAX / self._zero
@@ -94,6 +104,9 @@ class Integers(Codec):
         halves = [builder.load(at(builder, numbers, half, _FLOATS), typ=_FLOATS, align=1) for half in (0, 1)]
         largest, level_max = _largest_magnitude(builder, halves), self._zero - 1
         wanted = builder.fdiv(builder.bitcast(largest, _FLOAT), _FLOAT(level_max))
+        if self._coarseness:
+            coarse = builder.fmul(_root_mean_square(builder, halves), _FLOAT(self._coarseness))
+            wanted = _between(builder, coarse, wanted, builder.bitcast(largest, _FLOAT))
         wanted = _clamped(builder, wanted, 2.0**-100, self._scale_max)
         # The scale is rounded up to bfloat16, so that the codes still reach the largest magnitude.
         short = builder.lshr(builder.add(builder.bitcast(wanted, _WORD), _WORD(0xFFFF)), _WORD(16))
@@ -141,13 +154,27 @@ def _largest_magnitude(builder: Value, halves: list[Value]) -> Value:
     return builder.call(largest, [builder.select(builder.icmp_signed(">", one, other), one, other)])
 
 
+def _root_mean_square(builder: Value, halves: list[Value]) -> Value:
+    """Emits code that adds the squares of a block pairwise, in a fixed order, and returns the root of their mean."""
+    sums = builder.fadd(*(builder.fmul(half, half) for half in halves))
+    while count := sums.type.count // 2:
+        places = (ir.VectorType(_WORD, count)(list(range(first, first + count))) for first in (0, count))
+        sums = builder.fadd(*(builder.shuffle_vector(sums, sums, one) for one in places))
+    mean = builder.fdiv(builder.extract_element(sums, _WORD(0)), _FLOAT(BLOCK))
+    return builder.call(builder.module.declare_intrinsic("llvm.sqrt", [_FLOAT]), [mean])
+
+
 def _clamped(builder: Value, value: Value, low: float, high: float) -> Value:
     """Emits code that limits a float, or each element of a vector, to the range from `low` to `high`, and returns the
     result.
 
     NaN becomes `low`.
     """
-    for comparison, limit in ((">", value.type(low)), ("<", value.type(high))):
+    return _between(builder, value, value.type(low), value.type(high))
+
+
+def _between(builder: Value, value: Value, low: Value, high: Value) -> Value:
+    for comparison, limit in ((">", low), ("<", high)):
         value = builder.select(builder.fcmp_ordered(comparison, value, limit), value, limit)
     return value
 

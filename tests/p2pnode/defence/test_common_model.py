@@ -294,7 +294,7 @@ LARGE = 4 * SPAN + CHUNK + 200
 
 LARGE_ROUNDS = {
     "int4": ({}, "386b19f54b17e802"),
-    "sparse": ({"codec": "sparse"}, "b75522766622745c"),
+    "int2": ({"codec": "int2"}, "bc3f96dee81c3686"),
     "trimmed": ({"codec": "int8", "rule": "nnm+trimmed-mean"}, "278b780b4b0a5640"),
     "float32": ({"codec": "float32", "outer_momentum": 0.0}, "8ffdd453dc974fdd"),
 }

@@ -14,9 +14,16 @@ def genesis(f=1, newton=False, **recipe):
 
 
 @pytest.mark.parametrize(
-    "old", [genesis(**JUDGED), genesis(0, **JUDGED), genesis(rule="arc+judged-huber-mean"), genesis(**MASKS)]
+    "old",
+    [
+        genesis(**JUDGED),
+        genesis(0, **JUDGED),
+        genesis(rule="arc+judged-huber-mean"),
+        genesis(**MASKS),
+        genesis(rule="huber-mean", codec="sparse"),
+    ],
 )
-def test_judged_and_masked_networks_get_only_another_revision(old):
+def test_judged_masked_and_sparse_networks_get_only_another_revision(old):
     assert (new := upgraded(old)) == old | {"recipe": old["recipe"] | {"revision": 10}}
     assert upgraded(new) is None
 

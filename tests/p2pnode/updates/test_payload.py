@@ -3,6 +3,7 @@ import pytest
 
 from p2pnode.aggregation.reproducible import total
 from p2pnode.config.consensus import CODECS
+from p2pnode.network.compression import Compressor
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.kernels import CHUNK, SPAN, chunks, padded
 from p2pnode.updates.payload import Claim, Reader, UpdateFormat
@@ -32,7 +33,7 @@ def test_error_is_half_a_level_of_the_numbers_own_block(codec, error, length):
     [
         ("int4", b"\x00\x3f\x1f" + b"\x88" * 63, {0: 3.5, 64: -3.5}),
         ("int8", b"\x00\x3f\xff\x7f" + b"\x80" * 126, {0: 63.5, 1: -0.5}),
-        ("sparse", b"\x00\x3f\x85" + b"\x7f" * 11, {5: -0.5, 127: 5.5}),
+        ("int2", b"\x00\x3f\x79" + b"\x88" * 63, {0: 0.5, 64: -0.5}),
     ],
 )
 def test_bytes_keep_their_meaning(codec, block, numbers):
@@ -40,9 +41,41 @@ def test_bytes_keep_their_meaning(codec, block, numbers):
     assert {index: number for index, number in enumerate(decoded) if number} == numbers
 
 
-@pytest.mark.parametrize(("codec", "bits"), [("int4", 4.13), ("sparse", 0.88)])
-def test_bits_a_parameter(codec, bits):
-    assert 8 * UpdateFormat(codec, 10**6).nbytes <= bits * 10**6
+SHAPES = {
+    "normal": lambda rng, length: rng.standard_normal(length),
+    "heavy tails": lambda rng, length: rng.standard_t(3, length),
+    "uniform": lambda rng, length: rng.uniform(-1, 1, length),
+    "signs": lambda rng, length: rng.choice([-1.0, 1.0], length),
+    "half zeros": lambda rng, length: rng.standard_normal(length) * rng.integers(2, size=length),
+}
+
+
+@pytest.mark.parametrize(("codec", "bits"), [("int2", 2.05), ("int4", 4.13), ("sparse", 1.8)])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_bits_that_a_link_sends_for_a_parameter(codec, bits, shape):
+    vector = SHAPES[shape](np.random.default_rng(0), 2**18).astype(np.float32)
+    payload, link = UpdateFormat(codec, len(vector)).encode(vector, Claim()), Compressor()
+    sent = sum(map(len, link.frames(payload, 0))) if link.pays(payload) else len(payload)
+    assert 8 * sent <= bits * len(vector)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_two_bits_keep_zeros_and_signs_and_err_by_half_a_step(seed):
+    rng, form = np.random.default_rng(seed), UpdateFormat("int2", 100 * 128)
+    shapes = rng.choice(list(SHAPES), 100)
+    blocks = np.float32([SHAPES[one](rng, 128) * (rng.random(128) < rng.random() ** 2) for one in shapes])
+    blocks *= np.float32(10) ** rng.integers(-15, 9, (100, 1))
+    sent = form.decode(form.encode(blocks.ravel(), Claim())).reshape(blocks.shape)
+    assert not sent[blocks == 0].any()
+    assert (np.sign(sent) != -np.sign(blocks))[blocks != 0].all()
+    usual, largest = np.sqrt(np.square(blocks, dtype=float).mean(1)), abs(blocks).max(1)
+    assert (abs(sent - blocks).max(1) <= 0.505 * np.maximum(1.25 * usual, largest / 7)).all()
+
+
+@each_codec
+def test_numbers_of_one_magnitude_are_sent(codec):
+    form, signs = UpdateFormat(codec, 256), np.sign(normal(256))
+    assert form.decode(form.encode(signs, Claim())) == pytest.approx(signs, rel=0.01)
 
 
 @pytest.mark.long

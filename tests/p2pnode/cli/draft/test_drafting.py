@@ -22,7 +22,7 @@ def values(monkeypatch):
 def test_small_models_are_sent_unquantized_unless_the_user_chooses(values):
     large = replace(SCRIPT, model={"parameters": 2**16 + 1})
     made = [values(), values(SCRIPT), values(large), values(SCRIPT, codec="int4"), values(SCRIPT, "trimmed")]
-    assert [each["recipe"]["codec"] for each in made] == ["float32", "float32", None, "int4", None]
+    assert [each["recipe"]["codec"] for each in made] == ["float32", "float32", "int2", "int4", None]
 
 
 @pytest.mark.parametrize(("opponents", "chosen", "stated"), [(False, None, None), (True, None, 0), (True, 0.5, 0.5)])
