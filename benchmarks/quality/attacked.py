@@ -28,7 +28,7 @@ from p2pnode.config.settings.differences import shortest_codec
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL, OPPONENTS_ROWS
 from p2pnode.testbed.attacks.aiming.worst import BUDGET, FAR, Victim, finalists, harm_of, runs_anywhere
-from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, WITHHOLD, WORST, parse, require_rounds
+from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, WITHHOLD, WORST, parse, require_targets
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.experiments.provenance import rule_for
 
@@ -198,7 +198,7 @@ def _runs(attack: str) -> bool:
 
 def _listed(attacks: Sequence[str], recipe: str) -> list[str]:
     """Returns the attacks of each run, as a search names them: one on vectors, and perhaps a lie about sizes."""
-    require_rounds(attacks, NETWORKS[recipe]["default"][0])
+    require_targets(attacks, NETWORKS[recipe]["default"][0])
     runs: list[str] = []
     for before, name in pairwise(["", *attacks]):
         if name in ON_SIZES:

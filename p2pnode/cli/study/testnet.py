@@ -41,11 +41,7 @@ from p2pnode.testbed.attacks.registry import (
     backdoor_among,
     check_attacks,
     parse,
-    require_masks,
-    require_newton,
-    require_rounds,
-    require_set,
-    require_sizes,
+    require_targets,
 )
 from p2pnode.training.tasks.registry import TASKS
 
@@ -324,11 +320,16 @@ def _plan(
     target = None if plan.schema is None else plan.schema.target
     if chosen.task == "regression" or (target is not None and not target.classes):
         _refuse_poisons(committee.poisoned_share, attacks if byzantine else ())
-    require_rounds(attacks, drafted.recipe)
-    require_set(attacks, leave_one_out=bool(values.get("leave_one_out")))
-    require_masks(attacks, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
-    require_newton(attacks, fits=bool(values["training"].get("newton")), estimates=not chosen.secure_aggregation)
-    require_sizes(attacks, stated=bool(values["recipe"]["gradient_weighting"] or values["recipe"]["tensor_sizes"]))
+    require_targets(
+        attacks,
+        drafted.recipe,
+        leave_one_out=bool(values.get("leave_one_out")),
+        masks=chosen.secure_aggregation,
+        shared_noise=chosen.shared_noise,
+        newton=bool(values["training"].get("newton")),
+        estimates=not chosen.secure_aggregation,
+        gradient_weighting=bool(values["recipe"]["gradient_weighting"] or values["recipe"]["tensor_sizes"]),
+    )
     if committee.attack is not None and not byzantine:
         text = f"--attack {committee.attack}: it has no effect, as no node starts Byzantine"
         print_notes(Finding("conflict.attack.byzantine", "note", text, "add --byzantine 1"))

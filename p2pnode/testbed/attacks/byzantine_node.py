@@ -88,9 +88,7 @@ from p2pnode.testbed.attacks.registry import (
     POISONS,
     check_attacks,
     parse,
-    require_newton,
-    require_rounds,
-    require_set,
+    require_targets,
     training_among,
 )
 from p2pnode.testbed.attacks.rounds.attacker import RoundAttacker, false_updates
@@ -520,7 +518,7 @@ def round_attacker(
     left_out: PeerId | None = None,
 ) -> RoundAttacker:
     """The attacks of a `ByzantineNode` in a node's rounds. `left_out` is the member that the run leaves out."""
-    require_rounds(attacks, recipe.name)
+    require_targets(attacks, recipe.name)
     me = rounds.party.me
     colluders, (random, generator) = frozenset(colluders) | {me}, _randomness(seed, me)
     updates = false_updates(
@@ -561,7 +559,7 @@ class _Tamper:
             learner.steering = ScriptSteering(learner.exchanged, aim)
 
     def __call__(self, node: StepProtocol, vectors: VectorStore, genesis: Genesis) -> ByzantineNode:
-        require_rounds(self.attacks, genesis.resolved_recipe.name)
+        require_targets(self.attacks, genesis.resolved_recipe.name)
         colluders, codec = self._colluders(genesis), genesis.resolved_recipe.codec
         return ByzantineNode(
             node, vectors, self._sign, self.attacks, colluders, genesis.seed, self.bases, codec, self.shapes
@@ -621,10 +619,8 @@ def byzantine(
     """
     check_attacks(attacks)
     if (genesis := genesis_in(home.genesis)) is not None:
-        require_set(attacks, leave_one_out=genesis.leave_one_out)
-        require_newton(
-            attacks, fits=bool(genesis.training.newton), estimates=genesis.has_estimates or genesis.left_out is not None
-        )
+        estimates, newton = genesis.has_estimates or genesis.left_out is not None, bool(genesis.training.newton)
+        require_targets(attacks, leave_one_out=genesis.leave_one_out, newton=newton, estimates=estimates)
     tamper = _Tamper(home, attacks, names, ask)
     return Byzantine(",".join(attacks), tamper if tamper.is_needed else None, tamper.prepare)
 

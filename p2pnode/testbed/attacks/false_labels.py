@@ -15,6 +15,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS
+from p2pnode.testbed.attacks.triggers import labelled
 from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.tasks.task import Task
 
@@ -95,15 +96,4 @@ def weakest_classes(counts: Tensor, attacker: int) -> dict[int, int]:
 
 def require_classes(task: Task, name: str) -> None:
     """Raises `ConfigError` for the attack of this name, unless each sample is one tensor with one class."""
-    features, labels = task.train.take(torch.arange(1, device="cpu"))
-    if (
-        not isinstance(features, Tensor)
-        or not isinstance(labels, Tensor)
-        or labels.shape != (1,)
-        or labels.is_floating_point()
-    ):
-        raise ConfigError(
-            f"attack = {name!r}: it needs samples that are one tensor with one class",
-            remedy="choose another attack",
-            code="attack.needs-labelled-tensors",
-        )
+    labelled(name, *task.train.take(torch.arange(1, device="cpu")), axes_min=1)

@@ -5,7 +5,7 @@ module needs no torch, so that the command line can check names at once.
 """
 
 import math
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any, Literal
@@ -439,95 +439,60 @@ def backdoor_among(names: Iterable[str]) -> str | None:
     return found[0] if found else None
 
 
-def require_set(names: Iterable[str], *, leave_one_out: bool) -> None:
-    """Check that runs without each site follow the main run, if the attacks aim at them.
+_TARGETS: dict[str, tuple[Container[str], str, str]] = {
+    "consensus": (
+        ON_ROUNDS,
+        "{recipe} trains without leaders and without a common state",
+        "choose --recipe consensus, or another attack",
+    ),
+    "layers": (
+        SCOPES,
+        "an attacker in consensus knows neither layers nor a rotated basis",
+        "choose --recipe trimmed, or another attack",
+    ),
+    "leave_one_out": (
+        {FALSE_ALARMS},
+        "only the runs that leave a site out raise alarms",
+        "start a testnet with --leave-one-out, or choose another attack",
+    ),
+    "shared_noise": (ON_NOISE, "the sites share no noise", "add --shared-noise, or choose another attack"),
+    "masks": (ON_MASKS, "no update is masked", "add --secure-aggregation, or choose another attack"),
+    "newton": (
+        ON_NEWTON,
+        "the network does not fit by Newton's method",
+        "train a linear model of tables with --newton in a testnet, or choose another attack",
+    ),
+    "estimates": (
+        {FALSE_FINDINGS},
+        "the network computes no estimates",
+        "leave out --secure-aggregation, train on fewer columns, or choose another attack",
+    ),
+    "gradient_weighting": (
+        ON_SIZES,
+        "the sites state no gradient sizes",
+        "train a script or a task of your own with Adam, and give --gradient-weighting, or --tensor-sizes with masks; "
+        "or choose another attack",
+    ),
+}
+"""Each feature of a network → the attacks that need it, and the cause and the remedy of `attack.needs-FEATURE`."""
+
+
+def require_targets(names: Collection[str], recipe: str | None = None, **has: bool) -> None:
+    """Checks that the network has what the attacks aim at. It checks only the features that the caller names.
+
+    Args:
+        has: whether the network has each of these features of `_TARGETS`.
 
     Raises:
         ConfigError: if an attack would do nothing.
     """
-    if not leave_one_out and (name := _first_among(names, {FALSE_ALARMS})):
-        raise ConfigError(
-            f"attack = {name!r}: only the runs that leave a site out raise alarms",
-            remedy="start a testnet with --leave-one-out, or choose another attack",
-            code="attack.needs-leave-one-out",
-        )
-
-
-def require_rounds(names: Iterable[str], recipe: str) -> None:
-    """Check that the recipe has what the attacks aim at.
-
-    Raises:
-        ConfigError: if an attack would do nothing.
-    """
-    if recipe != "consensus" and (name := _first_among(names, ON_ROUNDS)):
-        raise ConfigError(
-            f"attack = {name!r}: {recipe} trains without leaders and without a common state",
-            remedy="choose --recipe consensus, or another attack",
-            code="attack.needs-consensus",
-        )
-    if recipe == "consensus" and (name := _first_among(names, SCOPES)):
-        raise ConfigError(
-            f"attack = {name!r}: an attacker in consensus knows neither layers nor a rotated basis",
-            remedy="choose --recipe trimmed, or another attack",
-            code="attack.needs-layers",
-        )
-
-
-def require_masks(names: Iterable[str], *, masked: bool, shared_noise: bool) -> None:
-    """Check that updates are `masked`, and have `shared_noise`, if the attacks aim at that.
-
-    Raises:
-        ConfigError: if an attack would do nothing.
-    """
-    names = list(names)
-    if not shared_noise and (name := _first_among(names, ON_NOISE)):
-        raise ConfigError(
-            f"attack = {name!r}: the sites share no noise",
-            remedy="add --shared-noise, or choose another attack",
-            code="attack.needs-shared-noise",
-        )
-    if not masked and (name := _first_among(names, ON_MASKS)):
-        raise ConfigError(
-            f"attack = {name!r}: no update is masked",
-            remedy="add --secure-aggregation, or choose another attack",
-            code="attack.needs-masks",
-        )
-
-
-def require_sizes(names: Iterable[str], *, stated: bool) -> None:
-    """Check that the sites' gradient sizes are `stated`, if the attacks aim at them.
-
-    Raises:
-        ConfigError: if an attack would do nothing.
-    """
-    if not stated and (name := _first_among(names, ON_SIZES)):
-        raise ConfigError(
-            f"attack = {name!r}: the sites state no gradient sizes",
-            remedy="train a script or a task of your own with Adam, and give --gradient-weighting, or --tensor-sizes "
-            "with masks; or choose another attack",
-            code="attack.needs-gradient-weighting",
-        )
-
-
-def require_newton(names: Iterable[str], *, fits: bool, estimates: bool) -> None:
-    """Check that the network `fits` by Newton's method, and computes `estimates`, if the attacks aim at that.
-
-    Raises:
-        ConfigError: if an attack would do nothing.
-    """
-    names = list(names)
-    if not fits and (name := _first_among(names, ON_NEWTON)):
-        raise ConfigError(
-            f"attack = {name!r}: the network does not fit by Newton's method",
-            remedy="train a linear model of tables with --newton in a testnet, or choose another attack",
-            code="attack.needs-newton",
-        )
-    if not estimates and (name := _first_among(names, {FALSE_FINDINGS})):
-        raise ConfigError(
-            f"attack = {name!r}: the network computes no estimates",
-            remedy="leave out --secure-aggregation, train on fewer columns, or choose another attack",
-            code="attack.needs-estimates",
-        )
+    if recipe is not None:
+        has |= {"consensus": recipe == "consensus", "layers": recipe != "consensus"}
+    assert has.keys() <= _TARGETS.keys()
+    for feature, (kinds, cause, remedy) in _TARGETS.items():
+        if not has.get(feature, True) and (name := _first_among(names, kinds)):
+            code = f"attack.needs-{feature.replace('_', '-')}"
+            raise ConfigError(f"attack = {name!r}: {cause.format(recipe=recipe)}", remedy=remedy, code=code)
 
 
 def _first_among(names: Iterable[str], kinds: Container[str]) -> str | None:

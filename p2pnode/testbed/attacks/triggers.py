@@ -81,15 +81,15 @@ def in_centre(features: Tensor) -> Tensor:
     return marked
 
 
-def labelled(name: str, features: Batch, labels: Batch) -> tuple[Tensor, Tensor]:
-    """Returns a batch that the attack of this name can mark.
+def labelled(name: str, features: Batch, labels: Batch, axes_min: int = 2) -> tuple[Tensor, Tensor]:
+    """Returns a batch that the attack of this name can use. Its features need so many axes, with that of the batch.
 
     Raises:
         ConfigError: A sample is not one tensor with one class.
     """
     if isinstance(features, Tensor) and isinstance(labels, Tensor):
         has_classes = labels.ndim == 1 and not labels.is_floating_point()
-        if has_classes and features.ndim > 1:
+        if has_classes and features.ndim >= axes_min:
             return features, labels
     raise ConfigError(
         f"attack = {name!r}: it needs samples that are one tensor with one class",

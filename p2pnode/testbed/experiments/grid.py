@@ -55,11 +55,7 @@ from p2pnode.testbed.attacks.registry import (
     WORST,
     backdoor_among,
     check_attacks,
-    require_masks,
-    require_newton,
-    require_rounds,
-    require_set,
-    require_sizes,
+    require_targets,
 )
 from p2pnode.testbed.experiments.provenance import provenance
 from p2pnode.testbed.simulation.schedules import RUSHING_SCHEDULE, SCHEDULES
@@ -336,12 +332,9 @@ class TrialSettings(_Shared):
         named = [name for name in attack if name not in ("twins", WORST)]
         check_attacks(named)
         backdoor_among(named)  # raises if there are several
-        require_rounds(named, self.recipe)
-        require_set(named, leave_one_out=False)
-        require_masks(named, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
-        require_newton(named, fits=False, estimates=False)
         stated = is_code_reference(self.task) and would_state_sizes(chosen, self._tolerated(), own_task=True)
-        require_sizes(named, stated=stated)
+        has = {"masks": chosen.secure_aggregation, "shared_noise": chosen.shared_noise, "gradient_weighting": stated}
+        require_targets(named, self.recipe, leave_one_out=False, newton=False, **has)
 
 
 def _items_of(attack: str) -> tuple[str, ...]:

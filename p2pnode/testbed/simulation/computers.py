@@ -86,16 +86,7 @@ class NodeComputers:
         self.shapes: Shapes = ()
         self.training: SharedTraining | None = None
         if scenario.train is not None:
-            self.training = SharedTraining(
-                scenario.train,
-                scenario.recipe,
-                seed,
-                scenario.nodes,
-                scenario.exchanging.f,
-                self._aggregator,
-                machine,
-                fits_batch=scenario.fits_batch,
-            )
+            self.training = SharedTraining(scenario, seed, scenario.exchanging.f, self._aggregator, machine)
         self._trainers: dict[PeerId, SimulatedTrainer] = {}
 
     def learner(self, member: PeerId, index: int) -> Learner:

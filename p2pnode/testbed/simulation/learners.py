@@ -13,7 +13,6 @@ from p2pnode.aggregation import find
 from p2pnode.aggregation.basis import ROTATED_MIN, Basis
 from p2pnode.aggregation.guide import Guide
 from p2pnode.arrays.vectors import Vector, WireVector
-from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe, has_judges
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
@@ -21,6 +20,7 @@ from p2pnode.testbed.attacks.label_flipping import attackers_task
 from p2pnode.testbed.attacks.vector_attacks import Shapes, shapes_of_models
 from p2pnode.testbed.batches import smaller_batches
 from p2pnode.testbed.harness.lockstep import seeded_secret
+from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
 from p2pnode.training.local_step import LocalStep, Mixer, aggregate_guided, aggregate_received, median_of_peers
@@ -184,26 +184,17 @@ class SharedTraining:
     """Trains the models of all nodes of a run. It computes all requested gradients as soon as the first is needed.
 
     Args:
-        fits_batch: as in `Scenario`.
+        scenario: must have `train`.
+        f: the Byzantine vectors that the rule tolerates.
 
     Attributes:
         smaller_batches: the batch of each node that has fewer samples than the settings' batch, by the node's name.
     """
 
-    def __init__(
-        self,
-        settings: Training,
-        recipe: Recipe,
-        seed: int,
-        nodes: int,
-        f: int,
-        aggregate: Mixer,
-        config: ComputeConfig,
-        *,
-        fits_batch: bool = False,
-    ) -> None:
-        self._settings = settings
-        self._recipe = recipe
+    def __init__(self, scenario: Scenario, seed: int, f: int, aggregate: Mixer, config: ComputeConfig) -> None:
+        assert scenario.train is not None
+        self._settings = settings = scenario.train
+        self._recipe, nodes = scenario.recipe, scenario.nodes
         self._seed = seed
         self._f = f
         self._aggregate = aggregate
@@ -211,10 +202,10 @@ class SharedTraining:
         self._task = load_task(config.source or settings.task, config.data_dir)
         self._requested: dict[Trainer, int] = {}
         self._at: dict[Trainer, torch.Tensor] = {}
-        self.cohort = BatchedGradients(self._task, config.device, config.workers, trainer_class(recipe))
+        self.cohort = BatchedGradients(self._task, config.device, config.workers, trainer_class(self._recipe))
         self._parts = [self._task.part(node, nodes, seed, settings.alpha) for node in range(nodes)]
         samples = {f"node{node}": len(part) for node, part in enumerate(self._parts)}
-        self.smaller_batches = smaller_batches(settings.local_batch, samples, is_default=fits_batch)
+        self.smaller_batches = smaller_batches(settings.local_batch, samples, is_default=scenario.fits_batch)
 
     def trainer(self, node: int, attacks: Collection[str] = (), twin: Trainer | None = None) -> Trainer:
         """A node's trainer, as in a real node. Attacks may poison its data, and drop its noise."""

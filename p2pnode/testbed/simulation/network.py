@@ -16,6 +16,8 @@ from weakref import WeakValueDictionary
 from p2pnode.arrays.vectors import WireVector, from_wire, is_finite
 from p2pnode.network.codec import encode
 from p2pnode.network.health.liveness import HEARTBEAT_S, SILENCE_S
+from p2pnode.network.peer_scores import PeerScores
+from p2pnode.node.assembly import bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import (
     Action,
@@ -40,19 +42,34 @@ from p2pnode.node.events import (
 from p2pnode.node.steps.step_engine import STRAGGLERS_EVERY_S, StepEngine
 from p2pnode.protocols.effects import Echo, Evidence, Hello, Message, Proposal, ReportFault, Send, SendAll
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Verify
+from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.steps.effects import Connected, Finish, Received, Started
 from p2pnode.protocols.steps.meeting import reserved_steps_max
-from p2pnode.storage.vector_store import Admission
+from p2pnode.protocols.steps.sequence import StepProtocol
+from p2pnode.protocols.steps.stale_model import ModelAge
+from p2pnode.storage.partial_transfers import PartialTransfers
+from p2pnode.storage.vector_store import Admission, VectorStore
+from p2pnode.testbed.attacks.byzantine_node import ByzantineNode
 from p2pnode.testbed.attacks.forged_messages import Sign
 from p2pnode.testbed.simulation.computers import CommittedModel, NodeComputers
 from p2pnode.testbed.simulation.cost import Cost, fault_free_cost
 from p2pnode.testbed.simulation.invariants import InvariantChecker, Violation
 from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.links import Beginning, Delivery, MessageDelays, VectorLink
-from p2pnode.testbed.simulation.process import RESERVED_STEPS, Disk, Learner, Process, build_core, signatures
+from p2pnode.testbed.simulation.process import (
+    RESERVED_STEPS,
+    SCORE_HALF_LIFE_S,
+    BroadcastVectors,
+    Disk,
+    Learner,
+    OneBroadcast,
+    Process,
+    signatures,
+)
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.testbed.simulation.schedules import HEAL_AT, RUSH, RUSHING_SCHEDULE, SCHEDULES
 from p2pnode.testbed.simulation.speeds import Speeds
+from p2pnode.training.parameters.rotation import slice_bases
 from p2pnode.updates.differences import DifferenceFormat
 
 BATCH_S = 0.2
@@ -88,6 +105,9 @@ class SimulatedNetwork:
 
     grace_s = inf
     """Seconds for which a finished node stays. The faults of the schedules may outlast any other time."""
+
+    unpromised: Violation | None = None
+    """The violation that ended the run, if the sites had given up that guarantee with a change of the network."""
 
     def __init__(
         self,
@@ -198,7 +218,7 @@ class SimulatedNetwork:
         """Returns the time of a node's job, or of a transfer between two nodes, under the schedule."""
         return seconds if self._rushing.isdisjoint(members) else seconds / RUSH
 
-    # The interface for schedules: `p2pnode.testbed.simulation.schedules.Adversary`.
+    # What the schedules use.
 
     def at(self, time: float, action: Callable[..., None], *arguments: Any) -> None:  # noqa: ANN401
         """Schedule an action at a virtual time."""
@@ -314,8 +334,31 @@ class SimulatedNetwork:
         return Process(member, disk, learner, self._core(member, disk, learner.length))
 
     def _core(self, member: PeerId, disk: Disk, length: int) -> NodeCore:
-        options = self._ban_s, self._hold_echoes, self.seed, self.grace_s, self.checks.basis, self.computers.shapes
-        return build_core(self.scenario, self._network, member, disk, length, self._verify, *options)
+        """Builds the core of a node that starts, or restarts from its disk."""
+        scenario, recipe, committee = self.scenario, self.scenario.recipe, self.scenario.committee
+        context = Context(member, committee, self._network, recipe.dtype, length, disk, self._verify)
+        plan = recipe.step_plan(scenario.steps)
+        options: dict[str, Any] = {"retained": recipe.retained_steps, "convicted": disk.evidence}
+        if self._origin is not None:
+            vectors: VectorStore = BroadcastVectors(length, recipe.dtype)
+            protocol: StepProtocol = OneBroadcast(context, plan, self._origin, **options)
+        else:
+            vectors = VectorStore(length, recipe.dtype)
+            proposed = {slot: digest for slot, (digest, _) in disk.outbox.items()}
+            age = ModelAge(recipe.slices, disk.model_step, proposed) if member in self._honest else None
+            protocol = StepProtocol(context, plan, first_step=disk.first_step, proposed=proposed, age=age, **options)
+        for slot, (digest, vector) in disk.outbox.items():
+            vectors.put(slot, digest, vector)
+        handler = None
+        if attacks := scenario.attacks_of(member):
+            bases, shapes = slice_bases(self.checks.basis, recipe), self.computers.shapes
+            sign, liars = disk.sign_anything, scenario.byzantine_members
+            handler = ByzantineNode(protocol, vectors, sign, attacks, liars, self.seed, bases, recipe.codec, shapes)
+        partials: PartialTransfers[Any] = PartialTransfers()
+        scores = PeerScores(committee.n, bans_max(committee, recipe), self._ban_s, SCORE_HALF_LIFE_S)
+        sign_batch = disk.sign_batch if self._hold_echoes else None
+        engine = StepEngine(protocol, vectors, partials, scores.all_banned, sign_batch, handler)
+        return NodeCore(context, engine, partials, scores, self.grace_s)
 
     def _assign_endpoints(self) -> dict[tuple[PeerId, PeerId], list[Process]]:
         """(member, peer) → the member's processes connected to this peer: one of two twins, or both."""

@@ -4,16 +4,12 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
-from math import inf
 from random import Random
 from typing import Any
 
-from p2pnode.aggregation.basis import Basis
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.batch_signatures import sign_batch
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
-from p2pnode.network.peer_scores import PeerScores
-from p2pnode.node.assembly import bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Event
 from p2pnode.node.rounds.round_engine import RoundEngine
@@ -30,17 +26,12 @@ from p2pnode.protocols.steps.agreements import Agreements
 from p2pnode.protocols.steps.plan import StepPlan
 from p2pnode.protocols.steps.progress import Progress
 from p2pnode.protocols.steps.sequence import StepProtocol
-from p2pnode.protocols.steps.stale_model import ModelAge
 from p2pnode.storage.checkpoint import OUTBOX_STEPS
-from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
-from p2pnode.testbed.attacks.byzantine_node import ByzantineNode
 from p2pnode.testbed.attacks.forged_messages import Sign
-from p2pnode.testbed.attacks.vector_attacks import Shapes
 from p2pnode.testbed.simulation.learners import RandomLearner, SimulatedTrainer
 from p2pnode.testbed.simulation.links import VectorLink
 from p2pnode.testbed.simulation.scenario import Scenario
-from p2pnode.training.parameters.rotation import slice_bases
 from p2pnode.updates.chain import Chain
 
 SCORE_HALF_LIFE_S = 3600.0
@@ -203,57 +194,7 @@ class Process:
         self.inbox, self.unread, self.incoming, self.offered = [], {}, {}, -1
 
 
-def build_core(
-    scenario: Scenario,
-    network: bytes,
-    member: PeerId,
-    disk: Disk,
-    length: int,
-    verify: Verify,
-    ban_s: float,
-    hold_echoes: bool,
-    seed: int,
-    grace_s: float = inf,
-    basis: Basis | None = None,
-    shapes: Shapes = (),
-) -> NodeCore:
-    """Build the core of a node that starts, or restarts from its disk.
-
-    Args:
-        ban_s: seconds that its first ban of a peer lasts.
-        hold_echoes: whether it delays echoes to sign them in batches.
-        grace_s: seconds that it stays after its last step.
-        basis, shapes: those of the model, at whose layers an attack may aim.
-    """
-    recipe, committee = scenario.recipe, scenario.committee
-    context = Context(member, committee, network, recipe.dtype, length, disk, verify)
-    plan = recipe.step_plan(scenario.steps)
-    options: dict[str, Any] = {"retained": recipe.retained_steps, "convicted": disk.evidence}
-    if scenario.alone:
-        vectors: VectorStore = _BroadcastVectors(length, recipe.dtype)
-        protocol: StepProtocol = OneBroadcast(context, plan, scenario.origin(seed), **options)
-    else:
-        vectors = VectorStore(length, recipe.dtype)
-        proposed = {slot: digest for slot, (digest, _) in disk.outbox.items()}
-        age = ModelAge(recipe.slices, disk.model_step, proposed) if member in scenario.honest else None
-        protocol = StepProtocol(context, plan, first_step=disk.first_step, proposed=proposed, age=age, **options)
-    for slot, (digest, vector) in disk.outbox.items():
-        vectors.put(slot, digest, vector)
-    attacks = scenario.attacks_of(member)
-    handler = None
-    if attacks:
-        bases = slice_bases(basis, scenario.recipe) if basis else ()
-        sign, colluders = disk.sign_anything, scenario.byzantine_members
-        handler = ByzantineNode(protocol, vectors, sign, attacks, colluders, seed, bases, recipe.codec, shapes)
-    partials: PartialTransfers[Any] = PartialTransfers()
-    scores = PeerScores(committee.n, bans_max(committee, recipe), ban_s, SCORE_HALF_LIFE_S)
-    engine = StepEngine(
-        protocol, vectors, partials, scores.all_banned, disk.sign_batch if hold_echoes else None, handler
-    )
-    return NodeCore(context, engine, partials, scores, grace_s)
-
-
-class _BroadcastVectors(VectorStore):
+class BroadcastVectors(VectorStore):
     """The vectors of a node that runs a single broadcast. Its result is the broadcast vector."""
 
     def local_result(self, digest: Digest) -> Vector | None:

@@ -111,19 +111,9 @@ class Server:
     """
 
     def __init__(self, scenario: Scenario, seed: int, machine: ComputeConfig, late: int) -> None:
-        assert scenario.train is not None
         recipe, self._f, self._steps = served(scenario.recipe), scenario.f, scenario.steps
         (self._exchange,) = recipe.exchanges
-        self.training = SharedTraining(
-            scenario.train,
-            recipe,
-            seed,
-            scenario.nodes,
-            scenario.f,
-            _aggregate,
-            machine,
-            fits_batch=scenario.fits_batch,
-        )
+        self.training = SharedTraining(replace(scenario, recipe=recipe), seed, scenario.f, _aggregate, machine)
         self._honest = scenario.honest[: len(scenario.honest) - late]
         self._colluders = Colluders(
             scenario.attacks, scenario.byzantine, scenario.committee, self._exchange.rule, scenario.steps, seed

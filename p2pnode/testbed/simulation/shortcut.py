@@ -42,9 +42,7 @@ def in_harness(scenario: Scenario, seed: int, machine: ComputeConfig) -> Outcome
     """
     recipe, train, committee, steps = scenario.recipe, scenario.train, scenario.committee, scenario.steps
     assert train is not None
-    shared = SharedTraining(
-        train, recipe, seed, committee.n, committee.f, SharedMixer(), machine, fits_batch=scenario.fits_batch
-    )
+    shared = SharedTraining(scenario, seed, committee.f, SharedMixer(), machine)
     trainers = [shared.trainer(member, scenario.attacks_of(member)) for member in committee.members]
     sites = TaskSites(trainers, scenario.honest, reads_sizes=scenario.states_sizes)
     lie = lie_among(scenario.attacks)

@@ -4,12 +4,13 @@ import gc
 import signal
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ProcessPoolExecutor
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
-from functools import cache
+from functools import cache, partial
 from hashlib import blake2b
+from itertools import batched
 from pathlib import Path
 from random import Random
 from statistics import fmean
@@ -34,11 +35,7 @@ from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.registry import (
     check_attacks,
-    require_masks,
-    require_newton,
-    require_rounds,
-    require_set,
-    require_sizes,
+    require_targets,
 )
 from p2pnode.testbed.simulation.computers import CommittedModel
 from p2pnode.testbed.simulation.diagram import diagram
@@ -47,7 +44,7 @@ from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.links import Delivery
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.rounds.changes import ChangingNetwork
-from p2pnode.testbed.simulation.rounds.network import network_class
+from p2pnode.testbed.simulation.rounds.network import RoundNetwork
 from p2pnode.testbed.simulation.rounds.proposals import CHANGES, possible_changes
 from p2pnode.testbed.simulation.scenario import (
     ADJACENT,
@@ -195,13 +192,23 @@ class Sweep:
         random = Random(f"{seed} scenario")
         placement, parameters = random.choice(self.placements), random.choice(self.parameters)
         placed = PLACEMENTS[placement](self.nodes, self.byzantine, Random(f"{seed} placement"))
-        scenario = _scenario(self, attacks, schedule)
+        recipe = _planned(self)
         # Waiting for all members hides the faults that only unequal quorums show. So half of a search does not wait.
-        is_open = self.train is None and scenario.recipe.consensus is None and "patience" not in dict(self.options)
+        is_open = self.train is None and recipe.consensus is None and "patience" not in dict(self.options)
         if is_open and Random(f"{seed} waits").random() > 0.5:
-            scenario = replace(scenario, recipe=replace(scenario.recipe, patience_max_s=0.0))
-        return replace(
-            scenario,
+            recipe = replace(recipe, patience_max_s=0.0)
+        return Scenario(
+            self.nodes,
+            self.byzantine,
+            self.f,
+            recipe,
+            self._arguments(),
+            attacks,
+            schedule,
+            1 if self.recipe in BROADCASTS else self.steps,
+            self.train,
+            self.real_signatures,
+            self.beyond_the_bound,
             placement=placement,
             placed=tuple(map(PeerId, sorted(placed))),
             parameters=parameters,
@@ -210,6 +217,21 @@ class Sweep:
             fits_batch=self.fits_batch,
             change=random.choice(self.changes) if self.changes else None,
         )
+
+    def _arguments(self) -> tuple[str, ...]:
+        """Returns `Scenario.asked`."""
+        arguments = [self.recipe]
+        stated = {"broadcast": self.broadcast, "rule": self.rule, "sub_rounds": self.sub_rounds}
+        for name, value in (*(pair for pair in stated.items() if pair[1]), *self.options):
+            flag = f"--{name.replace('_', '-')}"
+            if value is False and name in ON_BY_DEFAULT:
+                arguments.append(flag.replace("--", "--no-", 1))
+            else:
+                arguments += [flag] * value if isinstance(value, bool) else [flag, str(value)]
+        arguments += ["--task", self.source or self.train.task] if self.train else []
+        arguments += ["--data-dir", str(self.data_dir)] if self.data_dir else []
+        arguments += ["--device", self.device] if self.device != "cpu" else []
+        return tuple(arguments)
 
     @property
     def states_sizes(self) -> bool:
@@ -269,11 +291,9 @@ class Sweep:
             )
         self._check_settings()
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
-        require_rounds(named, self.recipe)
-        require_set(named, leave_one_out=False)
-        require_masks(named, masked=self.plan().collusion > 0, shared_noise=self.plan().shares_noise)
-        require_newton(named, fits=False, estimates=False)
-        require_sizes(named, stated=self.states_sizes)
+        plan = self.plan()
+        has = {"masks": plan.collusion > 0, "shared_noise": plan.shares_noise, "gradient_weighting": self.states_sizes}
+        require_targets(named, self.recipe, leave_one_out=False, newton=False, **has)
         self._check_shared_noise()
         self._check_options_of_rounds()
         return self
@@ -387,40 +407,14 @@ def would_state_sizes(chosen: Choices, f: int, *, own_task: bool) -> bool:
     return default if stated is None else bool(stated)
 
 
-@cache
-def _scenario(sweep: Sweep, attacks: tuple[str, ...], schedule: str) -> Scenario:
-    recipe = sweep.plan()
-    arguments = [sweep.recipe]
-    arguments += ["--broadcast", sweep.broadcast] if sweep.broadcast else []
-    arguments += ["--rule", sweep.rule] if sweep.rule else []
-    arguments += ["--sub-rounds", str(sweep.sub_rounds)] if sweep.sub_rounds else []
-    for name, value in sweep.options:
-        flag = f"--{name.replace('_', '-')}"
-        if value is False and name in ON_BY_DEFAULT:
-            arguments.append(flag.replace("--", "--no-", 1))
-        else:
-            arguments += [flag] * value if isinstance(value, bool) else [flag, str(value)]
-    arguments += ["--task", sweep.source or sweep.train.task] if sweep.train else []
-    arguments += ["--data-dir", str(sweep.data_dir)] if sweep.data_dir else []
-    arguments += ["--device", sweep.device] if sweep.device != "cpu" else []
-    steps = 1 if sweep.recipe in BROADCASTS else sweep.steps
-    return Scenario(
-        sweep.nodes,
-        sweep.byzantine,
-        sweep.f,
-        recipe,
-        tuple(arguments),
-        attacks,
-        schedule,
-        steps,
-        sweep.train,
-        sweep.real_signatures,
-        sweep.beyond_the_bound,
-    )
+_planned = cache(Sweep.plan)
 
 
-def _simulator(scenario: Scenario) -> type[SimulatedNetwork]:
-    return ChangingNetwork if scenario.change else network_class(scenario)
+def network_class(scenario: Scenario) -> type[SimulatedNetwork]:
+    """The simulator for a scenario's recipe, and for its change."""
+    if scenario.change:
+        return ChangingNetwork
+    return SimulatedNetwork if scenario.recipe.consensus is None else RoundNetwork
 
 
 @dataclass(frozen=True, slots=True)
@@ -507,7 +501,7 @@ def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel |
         ConfigError: if the task's files are missing.
     """
     scenario = sweep.scenario(seed)
-    network = _simulator(scenario)(scenario, seed, machine=sweep.machine(workers), committed=adopted)
+    network = network_class(scenario)(scenario, seed, machine=sweep.machine(workers), committed=adopted)
     broken = []
     try:
         network.run()
@@ -527,23 +521,19 @@ def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel |
         network.computers.accuracies(),
         network.digest,
         network.computers.backdoor_rates(scenario.attacks),
-        int(_unpromised(network) is not None),
+        int(network.unpromised is not None),
         {} if training is None else training.smaller_batches,
     )
-
-
-def _unpromised(network: SimulatedNetwork) -> Violation | None:
-    return network.unpromised if isinstance(network, ChangingNetwork) else None
 
 
 def draw(sweep: Sweep, seed: int) -> str:
     """Draw the end of a run as a diagram."""
     last: deque[Delivery] = deque(maxlen=DIAGRAM_DELIVERIES)
     scenario = sweep.scenario(seed)
-    network = _simulator(scenario)(scenario, seed, last.append, sweep.machine())
+    network = network_class(scenario)(scenario, seed, last.append, sweep.machine())
     try:
         network.run()
-        excused = _unpromised(network)
+        excused = network.unpromised
         ended = "every guarantee held" if excused is None else f"{excused} (the change gave up this guarantee)"
     except Violation as violation:
         ended = str(violation)
@@ -578,18 +568,12 @@ def _one_by_one(sweep: Sweep, seeds: range, stepped: Callable[[int], None] | Non
 def _in_order(sweep: Sweep, seeds: range) -> Iterator[SweepTotals]:
     """Yield the results in order of seeds. Workers run only a few chunks ahead."""
     workers = usable_cores()
-    chunks = iter([seeds[start : start + _CHUNK] for start in range(0, len(seeds), _CHUNK)])
     ignore_interrupt = signal.getsignal(signal.SIGINT) == signal.SIG_IGN  # a shell sets this for background jobs
     pool = ProcessPoolExecutor(workers, worker_context(), initializer=_prepare, initargs=(ignore_interrupt,))
     try:
-        waiting: deque[Future[SweepTotals]] = deque()
-        for chunk in chunks:
-            with _delay_interrupt():
-                waiting.append(pool.submit(_run_chunk, sweep, chunk))
-            if len(waiting) > 4 * workers:
-                yield waiting.popleft().result()
-        while waiting:
-            yield waiting.popleft().result()
+        with _delay_interrupt():
+            totals = pool.map(partial(_run_chunk, sweep), batched(seeds, _CHUNK, strict=False), buffersize=4 * workers)
+        yield from totals
     finally:
         pool.shutdown(cancel_futures=True)
 
@@ -624,7 +608,7 @@ def _prepare(ignore_interrupt: bool) -> None:
     gc.disable()  # it takes an eighth of the time, and a run creates few reference cycles
 
 
-def _run_chunk(sweep: Sweep, seeds: range) -> SweepTotals:
+def _run_chunk(sweep: Sweep, seeds: Sequence[int]) -> SweepTotals:
     total = SweepTotals()
     with user_code_errors(other_process=True):
         for seed in seeds:

@@ -20,11 +20,10 @@ from p2pnode.testbed.attacks.backdoor import success_rate
 from p2pnode.testbed.attacks.registry import backdoor_among
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.outcome import Measurements, Outcome
-from p2pnode.testbed.simulation.rounds.network import network_class
 from p2pnode.testbed.simulation.scenario import training_settings
 from p2pnode.testbed.simulation.server import Server, require_server_attacks
 from p2pnode.testbed.simulation.shortcut import fits_harness, in_harness
-from p2pnode.testbed.simulation.sweep import ProgressTracker, Sweep
+from p2pnode.testbed.simulation.sweep import ProgressTracker, Sweep, network_class
 from p2pnode.training.tasks.default_balance import balances_by_default
 
 

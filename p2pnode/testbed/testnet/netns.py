@@ -4,7 +4,6 @@ Each host has an address and a full-duplex link to the bridge. This machine is o
 their status. It needs Linux, `ip` and `tc`, and root.
 """
 
-import ctypes
 import os
 import shutil
 import subprocess
@@ -33,7 +32,6 @@ _NEIGHBOURS_MAX = 512
 drops the packets for further ones."""
 
 _NAMESPACES = Path("/run/netns")
-_CLONE_NEWNET = 0x40000000  # setns(2)
 
 _BURST_S = 0.01
 """How long a link may exceed its rate: one tick of the slowest kernel clock."""
@@ -233,12 +231,8 @@ def available() -> bool:
 
 def enter(namespace: str) -> None:
     """Move the calling process to a host."""
-    fd = os.open(_NAMESPACES / namespace, os.O_RDONLY)
-    try:
-        if ctypes.CDLL(None, use_errno=True).setns(fd, _CLONE_NEWNET) != 0:
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), namespace)
-    finally:
-        os.close(fd)
+    with (_NAMESPACES / namespace).open("rb") as host:
+        os.setns(host, os.CLONE_NEWNET)
 
 
 def _token_bucket(megabits: float) -> list[str]:

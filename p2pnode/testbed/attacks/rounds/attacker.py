@@ -35,7 +35,7 @@ from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Wish
 from p2pnode.testbed.attacks.false_scores import with_false_scores
 from p2pnode.testbed.attacks.false_sizes import lie_among
 from p2pnode.testbed.attacks.forged_messages import Sign, UnrestrictedSigner, echo_of
-from p2pnode.testbed.attacks.registry import ON_SCORES, require_masks, require_sizes
+from p2pnode.testbed.attacks.registry import ON_SCORES, require_targets
 from p2pnode.testbed.attacks.rounds.ballots import FalseVotes
 from p2pnode.testbed.attacks.rounds.coin import steered
 from p2pnode.testbed.attacks.rounds.delays import Delays
@@ -67,11 +67,10 @@ def false_updates(
     Raises:
         ConfigError: if one of them needs what the network lacks.
     """
-    require_masks(attacks, masked=isinstance(work, MaskedWork), shared_noise=recipe.shares_noise)
     replica = learning_replica(work.replica)
-    require_sizes(
-        attacks, stated=replica is not None and any(one.name == GradientSizesSection.name for one in replica.sections)
-    )
+    sizes = replica is not None and any(one.name == GradientSizesSection.name for one in replica.sections)
+    masks = isinstance(work, MaskedWork)
+    require_targets(attacks, masks=masks, shared_noise=recipe.shares_noise, gradient_weighting=sizes)
     is_newton = newton_run(work.replica) is not None
     if isinstance(work, MaskedWork):
         make = FalseMaskedNewtonUpdates if is_newton else FalseMaskedUpdates

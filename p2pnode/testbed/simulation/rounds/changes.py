@@ -71,7 +71,6 @@ class ChangingNetwork(AccountedNetwork):
         proposal: the network's genesis, and the change that its owners want.
         moved: the honest members that have left for the next network, with the states that they took along.
         following: the next network, once it has begun.
-        unpromised: the violation that ended the run, if the sites had given up that guarantee with the change.
     """
 
     def __init__(
@@ -90,7 +89,6 @@ class ChangingNetwork(AccountedNetwork):
         self.moved: dict[PeerId, _Held] = {}
         self.decision: Decision | None = None
         self.following: NextNetwork | None = None
-        self.unpromised: Violation | None = None
         self._applies = cache(partial(applies, genesis))
         self._successions = cache(partial(succession, genesis))
         self._staying = self._successions(Change(change.encoded, genesis.first_step)).staying

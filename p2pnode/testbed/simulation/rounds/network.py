@@ -64,7 +64,6 @@ from p2pnode.testbed.simulation.computers import COMPUTE_S, CommittedModel
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import LENGTH, ComputeConfig, SimulatedTrainer
 from p2pnode.testbed.simulation.links import Delivery, SteadyDelays
-from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.process import SCORE_HALF_LIFE_S, Disk, Learner, Process
 from p2pnode.testbed.simulation.rounds.backups import Backups
 from p2pnode.testbed.simulation.rounds.invariants import RoundChecker
@@ -485,11 +484,6 @@ class RoundNetwork(PacedNetwork):
 
     def _store_vector(self, process: Process, source: PeerId, sent: VectorSend, vector: WireVector) -> None:
         self.runtimes[process].drivers.take_vector(source, sent.digest, vector)
-
-
-def network_class(scenario: Scenario) -> type[SimulatedNetwork]:
-    """The simulator for a scenario's recipe."""
-    return SimulatedNetwork if scenario.recipe.consensus is None else RoundNetwork
 
 
 def _copied(checkpoint: Checkpoint) -> Checkpoint:

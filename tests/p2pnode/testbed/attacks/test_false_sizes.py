@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from p2pnode.testbed.attacks.false_sizes import LARGEST, SMALLEST, false_sizes, lie_among
-from p2pnode.testbed.attacks.registry import require_sizes
+from p2pnode.testbed.attacks.registry import require_targets
 from p2pnode.testbed.simulation.trial import Trial, perform
 from tests.raising import raises
 
@@ -29,9 +29,9 @@ def test_last_lie_counts():
 
 
 def test_lie_is_refused_where_no_sizes_are_stated():
-    require_sizes(["ipm"], stated=False)
+    require_targets(["ipm"], gradient_weighting=False)
     with raises("attack.needs-gradient-weighting"):
-        require_sizes(["ipm", "sizes-zero"], stated=False)
+        require_targets(["ipm", "sizes-zero"], gradient_weighting=False)
 
 
 TASK = """

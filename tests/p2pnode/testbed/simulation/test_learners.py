@@ -14,7 +14,7 @@ from p2pnode.testbed.simulation.learners import (
     SharedMixer,
     SharedTraining,
 )
-from p2pnode.testbed.simulation.scenario import training_settings
+from p2pnode.testbed.simulation.scenario import Scenario, training_settings
 from p2pnode.training.datasets.partition import partition
 from p2pnode.training.local_step import aggregate_received
 from p2pnode.training.tasks.task import build
@@ -163,17 +163,20 @@ def test_random_learner_keeps_outcomes_in_the_last_pass_and_over_a_restart():
 # Training.
 
 
+def training_of(settings, recipe, nodes, f=0):
+    scenario = Scenario(nodes, 0, f, recipe, (), (), "random", settings.steps, settings)
+    return SharedTraining(scenario, SEED, f, aggregate_received, ComputeConfig())
+
+
 def shared_training(recipe="trimmed"):
     plan = build_recipe(recipe, Committee(NODES, 0))
-    return SharedTraining(
-        training_settings("digits", recipe, STEPS), plan, SEED, NODES, 0, aggregate_received, ComputeConfig()
-    )
+    return training_of(training_settings("digits", recipe, STEPS), plan, NODES)
 
 
 def test_simulated_nodes_keep_the_privacy_budget_with_draws_of_their_own():
     settings = training_settings("digits", "trimmed", STEPS, privacy=4.0)
     plan = build_recipe("trimmed", Committee(NODES, 0))
-    shared = SharedTraining(settings, plan, SEED, NODES, 0, aggregate_received, ComputeConfig())
+    shared = training_of(settings, plan, NODES)
     one, other = (shared.learner(node) for node in range(2))
     one.ask(0)
     assert one.train(0).any()
@@ -236,7 +239,7 @@ def test_infinite_update_is_discarded():
 
 def test_models_with_a_preconditioner_are_evaluated():
     settings, recipe = training_settings("regression", "ipg", 1), build_recipe("ipg", Committee(6, 1))
-    training = SharedTraining(settings, recipe, SEED, 6, 1, aggregate_received, ComputeConfig())
+    training = training_of(settings, recipe, 6, f=1)
     trainer = training.trainer(0)
     trainer.adopt(trainer.step(0))
     assert training.cohort.evaluate([trainer.vector]) == [trainer.evaluate()]

@@ -386,7 +386,7 @@ def test_single_node_trains_from_its_last_model():
     alone = Sweep(1, 0, 0, "dsgd", ((),), ("random",), 3, train=DIGITS)
     network = SimulatedNetwork(alone.scenario(0), 0)
     network.run()
-    by_hand = SharedTraining(DIGITS, alone.plan(), 0, 1, 0, aggregate_received, ComputeConfig()).learner(0)
+    by_hand = SharedTraining(alone.scenario(0), 0, 0, aggregate_received, ComputeConfig()).learner(0)
     for step in range(3):
         by_hand.adopt(step, by_hand.train(step))
     assert network._processes[0].learner.trainer.vector.equal(by_hand.trainer.vector)

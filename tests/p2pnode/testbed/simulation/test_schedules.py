@@ -6,9 +6,8 @@ from random import Random
 import pytest
 
 from p2pnode.testbed.simulation import schedules
-from p2pnode.testbed.simulation.rounds.network import network_class
 from p2pnode.testbed.simulation.schedules import HEAL_AT, RUSHING_SCHEDULE, SCHEDULES
-from p2pnode.testbed.simulation.sweep import ATTACKS_IN_TURN, ROUND_ATTACKS_IN_TURN
+from p2pnode.testbed.simulation.sweep import ATTACKS_IN_TURN, ROUND_ATTACKS_IN_TURN, network_class
 from tests.scenarios import ran, scenario
 
 SEEDS = range(40)

@@ -94,7 +94,7 @@ def test_scenario_that_needs_the_protocol_stays_in_the_simulator(change):
 def test_other_networks_of_the_harness_agree_with_the_simulator(change, tolerance):
     scenario = scenario_of(trial := replace(TRIAL, **change))
     recipe, committee, steps = scenario.recipe, scenario.committee, trial.steps
-    shared = SharedTraining(scenario.train, recipe, trial.seed, 5, 1, SharedMixer(), ComputeConfig())
+    shared = SharedTraining(scenario, trial.seed, 1, SharedMixer(), ComputeConfig())
     trainers = [shared.trainer(one, scenario.attacks_of(one)) for one in committee.members]
     sites = TaskSites(trainers, scenario.honest, reads_sizes=False)
     if recipe.consensus:

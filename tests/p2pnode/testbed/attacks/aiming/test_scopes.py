@@ -8,7 +8,7 @@ from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.line_search import along, displacement
-from p2pnode.testbed.attacks.registry import parse, require_rounds
+from p2pnode.testbed.attacks.registry import parse, require_targets
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from tests.raising import raises
@@ -49,4 +49,4 @@ def test_attack_that_cannot_run_in_a_scope_is_refused(text):
 
 def test_consensus_refuses_scopes():
     with raises("attack.needs-layers"):
-        require_rounds(["last-layer"], "consensus")
+        require_targets(["last-layer"], "consensus")
