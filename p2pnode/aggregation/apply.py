@@ -8,6 +8,7 @@ from __future__ import annotations  # so that `inspect.signature` needs none of 
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pnode.aggregation.registry import find
@@ -84,18 +85,32 @@ def aggregate_with_info[Vector: (Tensor, NDArray[Any])](
 def _of_tensors(
     rule: Rule, vectors: Rows, f: int, own: int | Tensor | None, centre: Tensor | None, seed: int, basis: Basis | None
 ) -> AggregationResult[Tensor]:
+    from p2pnode.aggregation.kernels.dispatch import serves_cpu  # These need torch.
+    from p2pnode.aggregation.kernels.interface import NonFiniteInput
+    from p2pnode.aggregation.rules.points import WeightedPoints
+
     vectors = _checked(rule, vectors, f)
     centre = _centre(rule, vectors, centre)
-    if rule.detects_non_finite and (result := _if_all_finite(rule, vectors, f, own, centre, seed, basis)):
-        return result
+
+    def applied(rows: Rows, finite: list[int], *, is_checked: bool = False) -> tuple[Tensor, tuple[int, ...]]:
+        """Returns the aggregate of the `finite` rows, and the kept ones. It checks it, unless the kernel has."""
+        given = {"f": f - len(vectors) + len(finite), "own": _own(rule, vectors, finite, own), "centre": centre}
+        vector, kept = rule.apply(WeightedPoints(rows), given | {"seed": seed, "basis": basis})
+        if not is_checked and _not_finite([vector]):
+            raise NonFinite(f"{rule.name}: the rows to be averaged differ by more than {vector.dtype} can hold")
+        return vector, kept
+
+    # Compiled kernels notice NaN and infinity themselves, which saves a pass over the rows.
+    if rule.detects_non_finite and serves_cpu(vectors):
+        with suppress(NonFinite, NonFiniteInput):
+            return AggregationResult(*applied(vectors, list(range(len(vectors))), is_checked=rule.only_sorts), ())
     dropped = _not_finite(vectors)
     if len(dropped) > f:
         raise NonFinite(
             f"vectors with NaN or infinity in rows {', '.join(map(str, dropped))} of {len(vectors)}, where f={f}"
         )
     finite = [row for row in range(len(vectors)) if row not in dropped]
-    rows = [vectors[row] for row in finite] if dropped else vectors
-    vector, kept = _applied(rule, rows, f - len(dropped), _own(rule, vectors, finite, own), centre, seed, basis)
+    vector, kept = applied([vectors[row] for row in finite] if dropped else vectors, finite)
     return AggregationResult(vector, tuple(finite[row] for row in kept), tuple(dropped))
 
 
@@ -111,47 +126,6 @@ def aggregate[Vector: (Tensor, NDArray[Any])](
 ) -> Vector:
     """Returns the aggregate of `vectors` by a rule. `aggregate_with_info` describes the arguments and errors."""
     return aggregate_with_info(name, vectors, f=f, own=own, centre=centre, seed=seed, basis=basis).vector
-
-
-def _if_all_finite(
-    rule: Rule, vectors: Rows, f: int, own: int | Tensor | None, centre: Tensor | None, seed: int, basis: Basis | None
-) -> AggregationResult[Tensor] | None:
-    """Aggregates by compiled kernels, which notice NaN and infinity themselves and so save a pass over the rows.
-
-    Returns None if no kernel takes these rows, or if a row is not finite.
-    """
-    from p2pnode.aggregation.kernels.dispatch import serves_cpu  # needs torch
-    from p2pnode.aggregation.kernels.interface import NonFiniteInput
-
-    if not serves_cpu(vectors):
-        return None
-    try:
-        own = _own(rule, vectors, list(range(len(vectors))), own)
-        return AggregationResult(*_applied(rule, vectors, f, own, centre, seed, basis, finite=rule.only_sorts), ())
-    except NonFinite, NonFiniteInput:
-        return None
-
-
-def _applied(
-    rule: Rule,
-    vectors: Rows,
-    f: int,
-    own: int | None,
-    centre: Tensor | None,
-    seed: int,
-    basis: Basis | None,
-    *,
-    finite: bool = False,
-) -> tuple[Tensor, tuple[int, ...]]:
-    """Returns the aggregate and the kept rows. It checks the aggregate, unless that is known to be `finite`."""
-    from p2pnode.aggregation.rules.points import WeightedPoints  # needs torch
-
-    vector, kept = rule.apply(
-        WeightedPoints(vectors), {"f": f, "own": own, "centre": centre, "seed": seed, "basis": basis}
-    )
-    if not finite and _not_finite([vector]):
-        raise NonFinite(f"{rule.name}: the rows to be averaged differ by more than {vector.dtype} can hold")
-    return vector, kept
 
 
 def _checked(rule: Rule, vectors: Rows, f: int) -> Tensor | list[Tensor]:

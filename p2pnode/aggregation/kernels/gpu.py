@@ -1,6 +1,6 @@
 """Rules of `coordinate` for vectors on a GPU, each in one pass over memory, which reading n·d numbers limits.
 
-Each takes (n, d) vectors, 1 ≤ n ≤ `N_MAX`, float32 or bfloat16, finite, with any strides. It returns (d,) of the same
+Each takes (n, d) vectors, 1 ≤ n ≤ 128, float32 or bfloat16, finite, with any strides. It returns (d,) of the same
 dtype and device: finite, and within the range of the averaged values.
 
 Triton compiles the kernels, in `triton`, at first use for each n, f and dtype, and caches them on disk. That takes
@@ -14,9 +14,6 @@ import torch
 from torch import Tensor
 
 from p2pnode.aggregation.kernels.sorting_network import comparators
-
-N_MAX = 128
-"""Most vectors: a thread has 255 registers, and the kernels scale their sums for this many."""
 
 WARPS = 4
 """Warps of 32 threads per block. They share nothing, so this only sets the unit of scheduling."""

@@ -427,8 +427,7 @@ class Lanes:
         w is the number at the index `weight` in the kernel's array of weights.
         """
         number = load_at(self._builder, self._weights, weight, ir.DoubleType())
-        one = self._builder.insert_element(ir.Constant(self._wide, ir.Undefined), number, ir.IntType(32)(0))
-        factor = self._builder.shuffle_vector(one, one, self._all(self._word, 0))
+        factor = splat(self._builder, number, self._form.lanes)
         return self._builder.fadd(total, self._builder.fmul(wide, factor, flags=("contract",)), flags=("contract",))
 
     def widen(self, bits: Value) -> Value:

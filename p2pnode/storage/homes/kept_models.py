@@ -4,6 +4,7 @@ Each is a file of weights by name, so reading one needs no code. No function her
 that is missing or damaged.
 """
 
+import hashlib
 from pathlib import Path
 
 import blake3
@@ -18,7 +19,6 @@ from p2pnode.system.files import exists, is_file
 
 _OF_THE_WHOLE_RUN = NAMES.data.name, NAMES.cohort.name, NAMES.fit.name
 
-_PIECE_BYTES = 2**20
 
 OTHER_MODEL = "restore it from a backup, or choose another model by --kept; `p2pnode runs` lists them"
 
@@ -29,11 +29,8 @@ def model_file(files: Home, step: int) -> Path:
 
 def file_digest(file: Path) -> str:
     """Returns the hash by which the record knows this file. It raises `OSError` if it cannot read it."""
-    digest = blake3.blake3()
     with file.open("rb") as opened:
-        while piece := opened.read(_PIECE_BYTES):
-            digest.update(piece)
-    return digest.hexdigest()
+        return hashlib.file_digest(opened, blake3.blake3).hexdigest()
 
 
 def damage(file: Path, model: Model) -> str | None:
