@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.testbed.testnet import netns
+from p2pnode.errors import ConfigError
+from p2pnode.testbed.testnet import netns, provider
 
 
 def require_linux():
@@ -31,6 +32,14 @@ def can_mount():
     return subprocess.run(["unshare", "-m", "true"], capture_output=True, check=False).returncode == 0
 
 
-needs_hosts = pytest.mark.skipif(not netns.available(), reason="needs Linux, iproute2 and root")
+def can_make_hosts():
+    try:
+        with netns.NetnsProvider(1):
+            return True
+    except ConfigError, provider.TestnetFailed:  # not root, or root in a container without that privilege
+        return False
+
+
+needs_hosts = pytest.mark.skipif(not can_make_hosts(), reason="needs Linux, iproute2 and root")
 needs_avx2 = pytest.mark.skipif("avx2" not in cpu_flags(), reason="needs Linux and an x86-64 processor with AVX2")
 needs_mounts = pytest.mark.skipif(not can_mount(), reason="needs Linux and root")

@@ -11,8 +11,9 @@ from benchmarks.headline.real_nodes import on_real_nodes
 from benchmarks.headline.table import CONSENSUS, OURS, SEEDS, SERVER, TRIMMED, UNDEFENDED, Network, searched_servers
 from benchmarks.quality.attacked import CALM, Grid, SeedRuns, SeedSearch
 from benchmarks.quality.results import Results
+from benchmarks.searched import BUDGET
 from p2pnode.cli.options import names
-from p2pnode.testbed.attacks.aiming.worst import BUDGET, FAR, SEARCH_SEED
+from p2pnode.testbed.attacks.aiming.worst import FAR, SEARCH_SEED
 from p2pnode.testbed.attacks.registry import SCOPES, WITHHOLD, parse
 
 SEARCHED_SERVERS = 3

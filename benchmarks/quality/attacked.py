@@ -23,11 +23,12 @@ from benchmarks.quality.lockstep import Settings, attacked_model, resolved_recip
 from benchmarks.quality.network import LOCAL_STEPS, together
 from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS, Workload
+from benchmarks.searched import BUDGET, search_finalists
 from p2pnode.cli.options import names, one_of
 from p2pnode.config.settings.differences import shortest_codec
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL, OPPONENTS_ROWS
-from p2pnode.testbed.attacks.aiming.worst import BUDGET, FAR, Victim, finalists, harm_of, runs_anywhere
+from p2pnode.testbed.attacks.aiming.worst import FAR, Victim, harm_of, runs_anywhere
 from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, WITHHOLD, WORST, parse, require_targets
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.experiments.provenance import rule_for
@@ -429,7 +430,7 @@ class SeedSearch:
             return stored.attack
         victim = whole.grid.victim(network, whole.work, in_one_process=REAL not in self.columns)
         harm, preview = partial(whole.harm, network), partial(self.short.harm, network)
-        self._keep(network, attack := finalists(victim, harm, self.budget, preview, whole.seed)[0])
+        self._keep(network, attack := search_finalists(victim, harm, self.budget, preview, whole.seed)[0])
         return attack
 
     def _keep(self, network: str, attack: str) -> None:

@@ -7,6 +7,8 @@ from typing import TypedDict, Unpack
 import torch
 from torch import Tensor, nn
 
+from benchmarks.harness.averaging import Averaging, withholding
+from benchmarks.harness.masked import MaskedConsensus
 from benchmarks.quality import training
 from benchmarks.quality.attackers import attackers_site
 from benchmarks.quality.members import USUAL, Habits, Members
@@ -21,10 +23,8 @@ from p2pnode.node.rounds.certified.rules import pooled_statistics
 from p2pnode.protocols.committee import Committee
 from p2pnode.testbed.attacks.false_sizes import lie_among
 from p2pnode.testbed.attacks.registry import WITHHOLD
-from p2pnode.testbed.harness.averaging import Averaging, withholding
 from p2pnode.testbed.harness.consensus import Consensus
 from p2pnode.testbed.harness.lockstep import Colluders, run_in_lockstep
-from p2pnode.testbed.harness.masked import MaskedConsensus
 from p2pnode.training.parameters.normalisation import load_statistics, norm_layers, running_statistics
 
 type Watch = Callable[[int, Tensor], None]

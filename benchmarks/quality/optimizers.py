@@ -16,13 +16,13 @@ from torch import Tensor, nn, optim
 from torch.nn.functional import mse_loss
 
 from benchmarks.app import AsJson, Quick, app, report, tracked
+from benchmarks.harness.averaging import Averaging
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.harness.averaging import Averaging
 from p2pnode.testbed.harness.consensus import Consensus
 from p2pnode.testbed.harness.lockstep import Colluders, run_in_lockstep
 from p2pnode.testbed.harness.sites import Sites, Update

@@ -232,7 +232,7 @@ class Mesh:
         return await fetch_decision(self.routes.to(peer), self._tls, network or self._genesis.network)
 
     async def ask_for_vouch(self, peer: PeerId) -> bytes | None:
-        """The encoded vouch with which a member has left this network. It is not signed, so only that one may answer."""
+        """The encoded vouch with which a member has left this network. It is unsigned, so no other may answer."""
         return await self._ask(peer, f"/v1/changes/{self._genesis.network.hex()}/vouch")
 
     async def _ask(self, peer: PeerId, path: str) -> bytes | None:

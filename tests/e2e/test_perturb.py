@@ -10,10 +10,10 @@ import pytest
 
 from p2pnode.config.site.home import NetworkFolder
 from p2pnode.storage.round_log import log_files
-from p2pnode.testbed.testnet import netns
 from p2pnode.testbed.testnet.perturbations import Perturbation, Perturbations
 from p2pnode.testbed.testnet.perturbed_testnet import PerturbedTestnet
 from p2pnode.testbed.testnet.testnet import TestnetConfig
+from tests.machines import can_make_hosts
 
 pytestmark = pytest.mark.long
 
@@ -32,7 +32,7 @@ RECOVER_S = 120.0
 
 def test_nodes_recover_from_every_fault_in_the_file(tmp_path, warm):
     """In namespaces where this machine can make them; elsewhere without the faults of links."""
-    links = netns.available()
+    links = can_make_hosts()
     faults = [
         Perturbation(kind="kill", nodes=("node0",), at_step=5, for_s=0.2),
         Perturbation(kind="pause", nodes=("node1", "node2"), at_s=0.1, for_s=0.3),

@@ -1,8 +1,8 @@
 """Trains an attacked network in one process, with the node's own arithmetic and without its protocol.
 
 - `lockstep` is the loop, and runs the attackers.
-- A network turns the members' vectors into the next model: `consensus`, `masked` or `averaging`. The trusted
-  server of experiments is one too; see `p2pnode.testbed.simulation.server`.
+- A network turns the members' vectors into the next model: `consensus`, or the trusted server of experiments in
+  `p2pnode.testbed.simulation.server`. `benchmarks.harness` has further ones.
 - `sites` is what a network needs of the members that train. `tasks` gives it the node's trainers, and
   `benchmarks.quality.members` scripts.
 

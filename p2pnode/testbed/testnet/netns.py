@@ -220,15 +220,6 @@ class NetnsProvider(ProcessProvider):
                 os.close(fd)
 
 
-def available() -> bool:
-    """Whether this system lets this user make hosts."""
-    try:
-        with NetnsProvider(1):
-            return True
-    except ConfigError, TestnetFailed:  # not root, or root in a container without that privilege
-        return False
-
-
 def enter(namespace: str) -> None:
     """Move the calling process to a host."""
     with (_NAMESPACES / namespace).open("rb") as host:

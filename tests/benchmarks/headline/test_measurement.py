@@ -63,7 +63,7 @@ def measure(monkeypatch, tmp_path):
         monkeypatch.setattr(kind, "victim", victim)
     monkeypatch.setattr(measurement, "on_real_nodes", on_real_nodes)
     monkeypatch.setattr(Grid, "work", lambda *_: None)
-    monkeypatch.setattr(attacked, "finalists", lambda victim, *_: [FOUND[victim.name]])
+    monkeypatch.setattr(attacked, "search_finalists", lambda victim, *_: [FOUND[victim.name]])
 
     def run():
         trained.clear()

@@ -26,14 +26,9 @@ from p2pnode.testbed.attacks.registry import (
     parse,
 )
 
-BUDGET = 42
-"""By default, a search has so many generations of new choices of `aimed`. It then tries over 200 attacks in all."""
-
 SEARCH_SEED = 1000
 """A search whose finds are measured on other seeds trains with this one."""
 
-STEADY = ("huge", "drift", "bad-model", "sink", "low-rank", "slow-pull", "poisoned-fl", "climb")
-"""The pulls of these listed attacks add up, so a short run underrates them."""
 
 FURTHER = ("ipm=10", "alie=10", "alie=-1.5", "alie=-10", "sleeper=2")
 """A search tries these numbers beside the defaults."""
@@ -62,12 +57,6 @@ _EXPLORING, _DRAWN_MIN = 24, 0.1
 
 _DRAWS_MAX = 100
 """A search gives up one place of a generation after so many draws that were not new, or did not fit."""
-
-_PREVIEWED, _AFTER_PREVIEW = 8, 5
-"""So many choices of `aimed` get a whole run after a preview, and so many finalists remain in the end."""
-
-_PREVIEWS_PER_WHOLE = 6
-"""For so many generations of previews, one more has whole runs. Attacks with equal previews often end far apart."""
 
 
 def listed_attacks(scopes: Sequence[str] = ()) -> list[str]:
@@ -135,30 +124,6 @@ def harm_of(score: float | None, *, is_accuracy: bool) -> float:
     if score is None or math.isnan(score):
         return math.inf
     return -score if is_accuracy else math.asinh(score)
-
-
-def finalists(
-    victim: Victim,
-    harm: Callable[[str], float],
-    budget: int = BUDGET,
-    preview: Callable[[str], float] | None = None,
-    seed: int = 0,
-) -> list[str]:
-    """Runs a `Search` with one training at a time, and returns its finalists as `--attack` takes them.
-
-    Args:
-        preview: the harm in a shorter run. The search then ranks by this. Only its finalists, some changes of them and
-            the `STEADY` attacks get a whole run, and the worst of these are returned.
-    """
-    search = Search(victim, lambda candidates: [(preview or harm)(",".join(one)) for one in candidates], seed)
-    if preview is None:
-        return [*map(",".join, search.finalists(budget))]
-    previewed = search.finalists(budget, _PREVIEWED)
-    refined = search.refined(
-        previewed, lambda each: [harm(",".join(one)) for one in each], budget // _PREVIEWS_PER_WHOLE
-    )
-    found = [*map(",".join, (*previewed, *refined)), *filter(victim.runs, STEADY)]
-    return sorted(dict.fromkeys(found), key=harm, reverse=True)[:_AFTER_PREVIEW]
 
 
 class Search:

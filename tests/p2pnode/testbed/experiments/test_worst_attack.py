@@ -5,8 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.searched import BUDGET, STEADY, search_finalists
 from p2pnode.testbed.attacks.aiming.aims import LASTING
-from p2pnode.testbed.attacks.aiming.worst import BUDGET, IN_SCOPE, STEADY, Search, Victim, finalists, listed_attacks
+from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, Search, Victim, listed_attacks
 from p2pnode.testbed.attacks.registry import ATTACKS, PARAMETERS, parse
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.experiments import summary
@@ -248,7 +249,10 @@ def test_steady_attack_that_a_preview_underrates_gets_a_whole_run():
         whole.append(attack)
         return {"slow-pull": 2, "fang": 1}.get(attack, 0)
 
-    assert finalists(Victim(), harm, 0, preview=lambda attack: float(attack == "fang"))[:2] == ["slow-pull", "fang"]
+    assert search_finalists(Victim(), harm, 0, preview=lambda attack: float(attack == "fang"))[:2] == [
+        "slow-pull",
+        "fang",
+    ]
     assert len({*whole}) <= len(STEADY) + 10
     assert {*STEADY} <= {*listed_attacks()}
 
@@ -258,7 +262,7 @@ def test_finalists_of_a_preview_are_changed_further_in_whole_runs():
         return 0 if (aim := parse(attack).aim) is None else abs(aim.mean) + abs(aim.side) + abs(aim.grow)
 
     previewed = []
-    worst = finalists(Victim(), harm, preview=lambda attack: previewed.append(attack) or 0)[0]
+    worst = search_finalists(Victim(), harm, preview=lambda attack: previewed.append(attack) or 0)[0]
     assert worst not in previewed
 
 

@@ -2,10 +2,10 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.harness.averaging import Averaging
+from benchmarks.harness.masked import MaskedConsensus
 from p2pnode.testbed.experiments.grid import TrialSettings
-from p2pnode.testbed.harness.averaging import Averaging
 from p2pnode.testbed.harness.lockstep import Colluders, run_in_lockstep
-from p2pnode.testbed.harness.masked import MaskedConsensus
 from p2pnode.testbed.harness.tasks import TaskSites
 from p2pnode.testbed.simulation.learners import ComputeConfig, SharedMixer, SharedTraining
 from p2pnode.testbed.simulation.shortcut import fits_harness

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from benchmarks.harness.averaging import Averaging
 from benchmarks.quality.lockstep import attacked_model
 from benchmarks.quality.long_workloads import long_adam
 from benchmarks.quality.workloads import SGD
@@ -15,7 +16,6 @@ from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.aiming.aims import Aim
 from p2pnode.testbed.attacks.aiming.insider import Insider
-from p2pnode.testbed.harness.averaging import Averaging
 from tests.raising import raises
 
 
