@@ -57,6 +57,7 @@ class Observation:
         removed: whether it has that result early, because the members have removed it.
         account: what it has seen of the members.
         verdicts: the problems of its final model.
+        unit: the word for a step of its run.
     """
 
     name: str
@@ -69,6 +70,7 @@ class Observation:
     removed: bool = False
     account: AccountJson | None = None
     verdicts: Sequence[VerdictJson] = ()
+    unit: str = "step"
 
     @property
     def is_stopped(self) -> bool:
@@ -94,7 +96,8 @@ class Observation:
             ]
         finished, removed = status.get("finished", False), status.get("run_state") == "removed"
         failure, account, verdicts = status.get("failure"), status.get("account"), status.get("verdicts", ())
-        return cls(status["name"], status, silent_s, proofs, finished, failure, ended, removed, account, verdicts)
+        unit = unit_of(status.get("scores"))
+        return cls(status["name"], status, silent_s, proofs, finished, failure, ended, removed, account, verdicts, unit)
 
 
 def headlines(nodes: Sequence[Observation], called: str = "nodes") -> list[HeadlineJson]:
@@ -263,8 +266,9 @@ def _end(nodes: Sequence[Observation], called: str) -> str:
 
 def _removal(nodes: Sequence[Observation], proven: Collection[str]) -> str:
     """The headline of a proof tells of an expulsion."""
-    known = {one["name"]: one for node in nodes if node.account for one in node.account.get("removed", ())}
-    sentences = [describe_removal(one) for name, one in known.items() if name not in proven]
+    seen = ((one, node.unit) for node in nodes if node.account for one in node.account.get("removed", ()))
+    known = {one["name"]: describe_removal(one, unit) for one, unit in seen}
+    sentences = [words for name, words in known.items() if name not in proven]
     if others := [node.name for node in nodes if node.removed and node.name not in known]:
         sentences.append(f"The members have removed {_listed(others)} before the end of the run.")
     return " ".join(sentences)

@@ -101,9 +101,9 @@ def test_removal_is_no_failure_and_stays_in_the_views(tmp_path, call, recipe):
                 loop.train()
 
     results(started(train, loop, home) for loop, home in zip(loops, homes, strict=True))
-    told = (
-        f"removed node2 after step {Genesis.load(homes[0].genesis).first_step}. Until then, it stood out: its updates"
-    )
+    genesis = Genesis.load(homes[0].genesis)
+    unit = "step" if genesis.resolved_recipe.consensus is None else "round"
+    told = f"removed node2 after {unit} {genesis.first_step}. Until then, it stood out: its updates"
     for home, words in ((homes[0], told), (homes[2], "The members have removed")):
         assert call("report", home.path)[0] == 0
         for view in (call("status", home.path)[1], home.report.read_text().partition('id="data"')[0]):

@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from html import escape
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +40,7 @@ from p2pnode.legacy.keys import present_history
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
 from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.monitoring.members.words import account_in
+from p2pnode.monitoring.situation.words import unit_of
 from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.node.endings.record import read_record
 from p2pnode.outputs.comparison import RocJson
@@ -298,7 +298,7 @@ def _site(folder: Path, home: Home, last: LastStatus | None = None) -> _Report:
         "OPENING": site_page.opening(run, found.names),
         "CLOSING": site_page.closing(run),
     }
-    found.last_lines = site_page.account_notice(run.account)
+    found.last_lines = site_page.account_notice(run.account, run.unit)
     line = tag("p", tag("a", with_code(words), href="#summary-heading"), class_=f"state {state}")
     if run.early_end:
         found.first_lines = line
@@ -354,11 +354,12 @@ def _testnet(testnet: TestnetFolder) -> _Report:
     found.first_lines = _failure_line(found.failure)
     for one in headlines([Observation(one["name"], verdicts=one.get("verdicts") or ()) for one in summary["honest"]]):
         found.last_lines += tag("p", with_code(f"{one['kind'].capitalize()}: {one['text']}"), class_="state late")
-    found.last_lines += site_page.account_notice(account := account_in(summary))
+    name, history = next(iter(histories.items()), ("", {}))
+    scores, account = history.get("scores"), account_in(summary)
+    found.last_lines += site_page.account_notice(account, unit_of(scores))
     found.parts["CLOSING"] = site_page.account_section(account)
-    for name, history in islice(histories.items(), 1):
-        scores, members = history.get("scores"), history["members"]
-        found.parts["OPENING"] = site_page.scores_section(scores, name, members, None, found.names)
+    if history:
+        found.parts["OPENING"] = site_page.scores_section(scores, name, history["members"], None, found.names)
     return found
 
 

@@ -61,13 +61,13 @@ def closing(run: SiteRun) -> Html:
     return joined(_members(run), account_section(run.account), "" if run.early_end else _certificate(run), _leaves(run))
 
 
-def account_notice(account: AccountJson) -> Html:
+def account_notice(account: AccountJson, unit: str) -> Html:
     """Returns the lines below the title that name the members which are proven, stand out or were removed."""
     proven = (f"{one['name']}: {one['observation']}." for one in account["members"] if "proven" in one["stands_out"])
     lines = (f"{one.text}." for one in findings_of(account, None, finished=True).values())
     return joined(
         *(tag("p", tag("a", line, href="#account"), class_="state late") for line in (*proven, *lines)),
-        *(tag("p", describe_removal(one), class_="headline") for one in account["removed"]),
+        *(tag("p", describe_removal(one, unit), class_="headline") for one in account["removed"]),
     )
 
 

@@ -7,6 +7,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.monitoring.headlines import Observation
 from p2pnode.monitoring.members.words import account_in
+from p2pnode.monitoring.situation.words import unit_of
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import RunRecord
 from p2pnode.outputs.result import ResultJson, as_result
@@ -42,6 +43,7 @@ class FinishedNode:
             removed=removed,
             account=account_in(self.result),
             verdicts=self.result.get("verdicts", ()),
+            unit=unit_of(self.result.get("scores")),
         )
 
 

@@ -10,20 +10,12 @@ _GROUPS = Path("/proc/self/cgroup")
 _HIERARCHIES = Path("/sys/fs/cgroup")
 
 
-def allowed_cores() -> int:
-    """Return the number of CPU cores on which this process may run.
-
-    Under SLURM, taskset or a container's cpuset, these are fewer than the machine has. CPU quotas are not considered.
-    """
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-
-
 def usable_cores() -> int:
     """Return the number of CPU cores that this process can keep busy: those it may run on, or fewer under a quota.
 
     A CPU quota comes from `docker --cpus`, a limit of Kubernetes, or systemd's `CPUQuota`.
     """
-    return min([allowed_cores(), *_quotas()])
+    return min([os.process_cpu_count() or 1, *_quotas()])
 
 
 def _quotas() -> Iterator[int]:

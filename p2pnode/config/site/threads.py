@@ -6,7 +6,7 @@ It imports neither torch nor NumPy, because these libraries read their settings 
 import os
 from typing import TYPE_CHECKING
 
-from p2pnode.config.site.cores import allowed_cores, usable_cores
+from p2pnode.config.site.cores import usable_cores
 
 if TYPE_CHECKING:
     from p2pnode.config.genesis import Genesis
@@ -34,7 +34,7 @@ def prepare_libraries() -> None:
     The variables apply to this process and its children. A variable that the user has set stays as it is. Call this
     before NumPy and torch are loaded, and only in a process that p2pnode owns.
     """
-    if THREADS not in os.environ and (cores := usable_cores()) < allowed_cores():
+    if THREADS not in os.environ and (cores := usable_cores()) < (os.process_cpu_count() or 1):
         _by_quota[THREADS] = str(cores)
     wanted = _SLEEP_WHEN_IDLE | _by_quota
     if "OMP_WAIT_POLICY" in os.environ:

@@ -72,9 +72,9 @@ def describe_effect(weight: float | None, pull: float | None) -> list[str]:
     return cut if pull is None else [*cut, f"its pull is {pull:.0%} of an equal one"]
 
 
-def describe_removal(one: RemovalJson) -> str:
+def describe_removal(one: RemovalJson, unit: str) -> str:
     seen = f" Until then, it stood out: {one['observation']}." if one["observation"] else ""
-    return f"The members have removed {one['name']} after step {one['step']}.{seen}"
+    return f"The members have removed {one['name']} after {unit} {one['step']}.{seen}"
 
 
 def usual_account(accounts: Iterable[AccountJson]) -> AccountJson:

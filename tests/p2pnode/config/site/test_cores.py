@@ -20,8 +20,7 @@ def machine(tmp_path, monkeypatch):
 
     monkeypatch.setattr(cores, "_GROUPS", tmp_path / "groups")
     monkeypatch.setattr(cores, "_HIERARCHIES", tmp_path)
-    monkeypatch.setattr("os.cpu_count", lambda: 128)
-    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(64)), raising=False)
+    monkeypatch.setattr("os.process_cpu_count", lambda: 64)
     return lay_out
 
 
@@ -45,7 +44,7 @@ def version_1(folder, quota):
 )
 def test_quota_limits_the_cores(machine, groups, files, expected):
     machine(groups, files)
-    assert (cores.usable_cores(), cores.allowed_cores()) == (expected, 64)
+    assert cores.usable_cores() == expected
 
 
 def test_system_without_control_groups_has_its_allowed_cores(machine):

@@ -15,7 +15,7 @@ from tests.loopback import found_network
 def quota_of_eight(monkeypatch):
     monkeypatch.setattr(os, "environ", {})
     monkeypatch.setattr(threads, "_by_quota", {})
-    monkeypatch.setattr(threads, "allowed_cores", lambda: 64)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 64)
     monkeypatch.setattr(threads, "usable_cores", lambda: 8)
 
 
