@@ -87,7 +87,7 @@ class ModelSet:
     """
 
     main: Path
-    members: tuple[str, ...]
+    members: list[str]
     without: dict[str, Path]
 
     @property
@@ -115,13 +115,13 @@ def find_set(model: Path) -> ModelSet | None:
         if found:
             raise _false(model, f"it is the model without {own.left_out}, but lies in the place of the network's")
         return None
-    members, paths = own and own.members, {}
+    members, paths = own and own.leave_one_out, {}
     for path in found:
         label = SetLabel.of(_metadata(path), path)
         if label is None or label.left_out is None:
             raise _false(path, "it leaves no site out")
-        members = members or label.members
-        if (label.main, label.members) != (metadata.get("network"), members):
+        members = members or label.leave_one_out
+        if (label.main, label.leave_one_out) != (metadata.get("network"), members):
             raise _false(path, f"it belongs to another model than {model}")
         if path != (place := model_without(model, label.left_out)):
             raise _false(path, f"it is the model without {label.left_out}, whose place is {place.name}")

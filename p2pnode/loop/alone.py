@@ -4,7 +4,7 @@ import math
 import sys
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 from p2pnode.config.site.home import Home, load_genesis
@@ -53,9 +53,7 @@ class Alone(Backend):
         return self._position(State.TRAINS)
 
     def scaler(self) -> Scaler | None:
-        with suppress(ConfigError):  # Such data have no statistics in a network either.
-            return None if self._data is None else self._data.own_scaler()
-        return None
+        return None if self._data is None else self._data.own_scaler()
 
     def count_step(self) -> bool:
         self._taken += 1

@@ -48,7 +48,7 @@ def findings(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Findi
     """
     runs = Runs(home) if exists(home.key) else None
     run = None if runs is None else runs.of(genesis)
-    yield from policy.violations(config, genesis, 0 if run is None else expelled(run.files, genesis))
+    yield from policy.violations(config, genesis, 0 if run is None else len(expelled(run.files, genesis)))
     yield from _of_own_settings(config, genesis)
     if genesis.left_out is not None and run is None:
         yield from _of_main_run(runs, genesis)
@@ -65,7 +65,7 @@ def weakened_by_change(
     equivocators have left.
     """
     yield from changed_sums(run, before, after, accused)
-    liars_gone = expelled(run, after, accused) - expelled(run, before)
+    liars_gone = len(expelled(run, after, accused)) - len(expelled(run, before))
     for note in weakened(before, after, config):
         f_is_as_safe = after.f >= f_after_expulsion(before.f, liars_gone)
         if note.code == "weaker.members-gone" or (note.code == "weaker.f" and f_is_as_safe):

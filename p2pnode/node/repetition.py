@@ -21,7 +21,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.findings import Finding, unless_bad
 from p2pnode.legacy.formats import Format
 from p2pnode.node.membership.decisions import ended_networks
-from p2pnode.node.membership.equivocators import expelled_names
+from p2pnode.node.membership.equivocators import expelled
 from p2pnode.protocols.committee import masked_difference_min
 from p2pnode.storage.homes.home_files import write
 from p2pnode.storage.homes.runs import Runs
@@ -126,7 +126,7 @@ def changed_sums(run: Home, before: Genesis, after: Genesis, accused: Collection
     if not (has_only_masks(after) and after.training.newton):
         return
     old, new = (set(Sums.of(one).members) for one in (before, after))
-    liars, own = set(expelled_names(run, after, accused)), after.first_network.hex()
+    liars, own = set(expelled(run, after, accused)), after.first_network.hex()
     earlier = [old, *(set(Sums.of(one).members) for one in ended_networks(run) if one.first_network.hex() == own)]
     earlier += [set(one.last().at(0)) for key, one in _read(run).items() if one.newton and not key.startswith(own)]
     differences = [(names ^ new) - liars for names in earlier if names]

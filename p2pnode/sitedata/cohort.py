@@ -13,16 +13,15 @@ from pydantic import Field
 from p2pnode.config.class_shares import AGREED
 from p2pnode.config.data_schema import MAGNITUDE_MAX, Column, DataSchema
 from p2pnode.config.genesis import Genesis, Name
-from p2pnode.config.settings import Settings, check
+from p2pnode.config.settings import Settings
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format, NewerFormat
 from p2pnode.sitedata import class_counts
 from p2pnode.sitedata.statistics import REPORT, Numbers
 from p2pnode.storage.homes.run_files import about
-from p2pnode.system.files import exists, replace_file, write_all
-from p2pnode.system.json_text import dump_json
-from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
+from p2pnode.storage.json_records import load_json, save_json
+from p2pnode.system.files import exists
 
 COHORT = Format("cohort")
 """Of `cohort.json`."""
@@ -109,11 +108,10 @@ def read_record(home: Home, genesis: Genesis) -> Record | None:
         ConfigError: if the file is damaged, or a later release wrote it.
     """
     schema = genesis.training.data
-    if schema is None or schema.target is None or not exists(home.cohort):
+    if schema is None or schema.target is None:
         return None
-    values = read_json(home.cohort, RESULTS_BYTES_MAX, "make it readable", _IF_DAMAGED)
-    record = check(Record, COHORT.content(values, home.cohort), home.cohort, _IF_DAMAGED)
-    if record.network != genesis.first_network.hex():
+    record = load_json(Record, COHORT, home.cohort, _IF_DAMAGED)
+    if record is None or record.network != genesis.first_network.hex():
         return None
     if not _fits(record.own, schema):
         raise ConfigError(
@@ -143,8 +141,7 @@ def _fits(cohort: Cohort, schema: DataSchema) -> bool:
 
 
 def _write(home: Home, record: Record) -> None:
-    text = dump_json({"version": COHORT.version, **record.model_dump(exclude_defaults=True)}) + "\n"
-    replace_file(home.cohort, lambda fd: write_all(fd, text.encode()))
+    save_json(home.cohort, COHORT, record.model_dump(exclude_defaults=True))
 
 
 def record_own(home: Home, genesis: Genesis, own: Cohort) -> None:

@@ -18,8 +18,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format
 from p2pnode.sitedata.cohort import Cohort
-from p2pnode.system.files import exists, replace_file, write_all
-from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
+from p2pnode.storage.json_records import load_json, save_json
 
 FIT = Format("fit", 3)
 """Of `fit.json`, and of the entry `fit` in the metadata of a model's file."""
@@ -136,16 +135,12 @@ def read_fit(home: Home, genesis: Genesis) -> FitRecord:
         ConfigError: if the file is damaged, or a later release wrote it.
     """
     unfinished = FitRecord(network=genesis.first_network.hex())
-    if not exists(home.fit):
-        return unfinished
-    values = read_json(home.fit, RESULTS_BYTES_MAX, "make it readable", _IF_DAMAGED)
-    record = check(FitRecord, FIT.content(values, home.fit), home.fit, _IF_DAMAGED)
-    return record if record.network == unfinished.network else unfinished
+    record = load_json(FitRecord, FIT, home.fit, _IF_DAMAGED)
+    return record if record is not None and record.network == unfinished.network else unfinished
 
 
 def write_fit(home: Home, record: FitRecord) -> None:
-    text = json.dumps({"version": FIT.version, **record.model_dump()}) + "\n"
-    replace_file(home.fit, lambda fd: write_all(fd, text.encode()))
+    save_json(home.fit, FIT, record.model_dump())
 
 
 def fit_metadata(home: Home, genesis: Genesis) -> dict[str, str]:

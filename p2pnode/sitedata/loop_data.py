@@ -60,9 +60,12 @@ class LoopData:
     def __len__(self) -> int:
         return self._length
 
-    def own_scaler(self) -> Scaler:
-        """The statistics of these data alone, for a trial without a network."""
-        return Scaler.of_result(statistics.combine([statistics.report(self._numbers())], 0))
+    def own_scaler(self) -> Scaler | None:
+        """The statistics of these data alone, for a trial without a network. None if a network would have none."""
+        try:
+            return Scaler.of_result(statistics.combine([statistics.report(self._numbers())], 0))
+        except ConfigError:
+            return None
 
     def at_site(self, home: Home, genesis: Genesis, config: NodeConfig, *, personal: bool) -> SiteData:
         """Check the data. With a `personal` layer, sites may differ in columns and classes.

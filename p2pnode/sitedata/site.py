@@ -27,8 +27,8 @@ from p2pnode.sitedata.evaluation.comparison import Comparison
 from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
 from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
-from p2pnode.system.files import exists, replace_file, write_all
-from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
+from p2pnode.storage.json_records import load_json, save_json
+from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX
 
 if TYPE_CHECKING:
     from p2pnode.sitedata.evaluation.choice import Candidate
@@ -62,18 +62,14 @@ class _Record(Settings):
 
 def _recorded(home: Home, genesis: Genesis) -> _Record:
     new = _Record(network=genesis.first_network.hex())
-    if not exists(home.data):
-        return new
-    values = read_json(home.data, RECORD_FILE_BYTES_MAX, "make it readable", "delete it; the node writes it again")
-    record = check(_Record, DATA.content(values, home.data), home.data)
-    return record if record.network == new.network else new
+    record = load_json(_Record, DATA, home.data, "delete it; the node writes it again", RECORD_FILE_BYTES_MAX)
+    return record if record is not None and record.network == new.network else new
 
 
 def _record(home: Home, genesis: Genesis, **changes: object) -> None:
     old = _recorded(home, genesis).model_dump()
     if old | changes != old:
-        text = json.dumps({"version": DATA.version, **old, **changes}, indent=2) + "\n"
-        replace_file(home.data, lambda fd: write_all(fd, text.encode()))
+        save_json(home.data, DATA, old | changes, indent=2)
 
 
 def scaler_of(home: Home, genesis: Genesis) -> Scaler | None:

@@ -6,7 +6,6 @@ set that is read on demand gets only a spot check.
 """
 
 import base64
-import json
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any
 
@@ -18,13 +17,12 @@ from pydantic import AfterValidator
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
-from p2pnode.config.settings import Settings, check
+from p2pnode.config.settings import Settings
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.legacy.formats import Format
 from p2pnode.sitedata.site import Split
-from p2pnode.system.files import exists, replace_file, write_all
-from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
+from p2pnode.storage.json_records import load_json, save_json
 from p2pnode.system.user_text import quoted
 from p2pnode.training.datasets.batches import tensors_in
 from p2pnode.training.datasets.partition import Stream, seed_sequence
@@ -78,11 +76,8 @@ def marks_of(train: Samples, rows: Tensor, test: Samples | None) -> Split | None
 
 
 def _before(home: Home, network: str) -> _RunRows | None:
-    if not exists(home.split):
-        return None
-    values = read_json(home.split, RESULTS_BYTES_MAX, "make it readable", "delete it")
-    found = check(_RunRows, SPLIT.content(values, home.split), home.split, "delete it")
-    return found if found.network == network else None
+    found = load_json(_RunRows, SPLIT, home.split, "delete it")
+    return found if found is not None and found.network == network else None
 
 
 def _unseen(before: _RunRows, trains: NDArray[np.uint64], tests: NDArray[np.uint64]) -> NDArray[np.bool_]:
@@ -142,8 +137,7 @@ def keep_split(
             code="data.split-changed",
         )
     if now != before:
-        text = json.dumps({"version": SPLIT.version, **now.model_dump()}) + "\n"
-        replace_file(home.split, lambda fd: write_all(fd, text.encode()))
+        save_json(home.split, SPLIT, now.model_dump())
 
 
 def spot_check(samples: Samples, rows: Tensor | None = None, *, reads: bool = True) -> str:

@@ -31,8 +31,9 @@ from p2pnode.node.membership.founding.homes import Applicant, Application, negot
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.regrouping import placeholder, require_names
 from p2pnode.node.membership.founding.roll import Memory
-from p2pnode.node.membership.founding.terms import Terms, file_digest
+from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import listen_for
+from p2pnode.storage.homes.kept_models import file_digest
 from p2pnode.system.files import exists
 
 commands = typer.Typer()

@@ -34,9 +34,10 @@ from p2pnode.monitoring.activity import reminding
 from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.past import common_past, forgotten
 from p2pnode.node.membership.founding.roll import Memory
-from p2pnode.node.membership.founding.terms import Terms, changes, file_digest
+from p2pnode.node.membership.founding.terms import Terms, changes
 from p2pnode.node.membership.network_creation import toml_entries
 from p2pnode.node.task_code import needs_code, script_folder, starts_script
+from p2pnode.storage.homes.kept_models import file_digest
 from p2pnode.storage.start_file import write_parts
 from p2pnode.system.files import exists
 from p2pnode.training.tasks import registry

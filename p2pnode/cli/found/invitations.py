@@ -35,7 +35,7 @@ from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.network.own_address import foreign_address
 from p2pnode.node.admission import admit
-from p2pnode.node.membership.founding.homes import Applicant, Application
+from p2pnode.node.membership.founding.homes import Applicant, Application, configure
 from p2pnode.node.membership.founding.invitation import Invitation, is_address
 from p2pnode.node.membership.founding.regrouping import placeholder, require_names
 from p2pnode.node.membership.founding.terms import Terms
@@ -214,12 +214,12 @@ def join(
             named.pop("script_dir", None)  # The command may be repeated in any folder, and the script stays in its own.
         if (changed := applicant.config(named)) != config:
             with applicant.held():
-                applicant.configure(named)
+                configure(applicant.home, named)
         print_code(genesis, changed, config)
         if consent.policy:
             with applicant.held():
                 admit(applicant.home, config, genesis)
-                applicant.configure(consent.lasting_policy(genesis, config, ask=False))
+                configure(applicant.home, consent.lasting_policy(genesis, config, ask=False))
         asyncio.run(guest.confirm(receipt.terms))
         founding.report(applicant, genesis, as_json=as_json)
         return

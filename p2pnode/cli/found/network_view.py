@@ -105,7 +105,7 @@ class NetworkView:
                 following = next_genesis(self.genesis, change, self.genesis.first_step)
                 run = self.run or self.home
                 accused = [member for member in self.genesis.members if member.name in change.proven]
-                refusals = policy.violations(self.config, following, expelled(run, following, accused))
+                refusals = policy.violations(self.config, following, len(expelled(run, following, accused)))
                 return [*weakened_by_change(run, self.config, self.genesis, following, accused), *refusals]
         return []
 

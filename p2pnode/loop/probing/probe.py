@@ -18,7 +18,7 @@ from torch.optim import LBFGS
 from p2pnode.config import script_settings
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.errors import P2PNodeError
 from p2pnode.loop import balancing, environment, shards
 from p2pnode.loop.background.start_warnings import about_precision
 from p2pnode.loop.guesses.opponents import has_opponents, optimizers_of
@@ -141,11 +141,7 @@ class Probe(Backend):
             self._data.at_site(home, genesis, config, personal=frees_outputs(self._module, personal))
 
     def scaler(self) -> Scaler | None:
-        try:
-            return None if self._data is None else self._data.own_scaler()
-        # The real run refuses such data if its network has common statistics.
-        except ConfigError:
-            return None
+        return None if self._data is None else self._data.own_scaler()
 
     def count_step(self) -> bool:
         self._note_time()

@@ -131,6 +131,9 @@ class ServingNode(NodeRuntime):
     def _save_history(self) -> None:
         """The stored history is complete."""
 
+    def _save_tally(self) -> None:
+        """The stored tally is complete."""
+
 
 def build_serving_node(home: Home, config: NodeConfig, log: Log, ask: PassphrasePrompt, *, stays: bool) -> ServingNode:
     """Returns the node that serves the home's present run, which has its result. Raises as `build_node`."""

@@ -6,15 +6,12 @@ weights are, so it can export the whole model without keeping a copy of them.
 Weights are matched by their values, because wrappers, adapters and loaders all rename them.
 """
 
-from collections import defaultdict
 from collections.abc import Mapping
-from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 
 import torch
 from pydantic import BaseModel
-from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
@@ -23,13 +20,11 @@ from p2pnode.node.final_weights.records import load_record
 from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import matching_folders
+from p2pnode.training.parameters.start_weights import stored_digests
 from p2pnode.training.parameters.tensors import is_dense
 
 _FORMAT = Format("base files", 1)
 
-_COMPARED_AT_ONCE = 2**21
-_HEAD = 16
-"""The number of leading values of a weight by which it is looked up in the pretrained files."""
 
 _DTYPES = {str(dtype): dtype for dtype in (torch.float64, torch.float32, torch.float16, torch.bfloat16)}
 _REMEDY = "add --task FILE.py:NAME, or export without the base by --compact"
@@ -119,7 +114,7 @@ class BaseFiles(BaseModel, frozen=True):
         """
         whole = dict(compact)
         try:
-            stored = {file: weights.read(file.fetched())[0] for file in {each.file for each in self.places.values()}}
+            stored = {file: weights.Stored(file.fetched()) for file in {each.file for each in self.places.values()}}
             whole |= {name: place.weight(stored[place.file]) for name, place in self.places.items()}
             return whole | {name: whole[first] for name, first in self.ties.items()}
         except (ConfigError, ImportError, KeyError, OSError, ValueError) as error:
@@ -144,48 +139,13 @@ def locate(module: nn.Module, whole: Mapping[str, Tensor], compact: Mapping[str,
     first = {id(tensor): name for name, tensor in reversed(list(whole.items()))}
     ties = {name: first[id(tensor)] for name, tensor in whole.items() if first[id(tensor)] != name}
     missing = {name: tensor.detach() for name, tensor in whole.items() if name not in compact and name not in ties}
-    if not all(map(is_dense, missing.values())):
+    if not all(is_dense(each) and each.dtype in _DTYPES.values() for each in missing.values()):
         return None
-    by_head = defaultdict(list)
-    for name, tensor in missing.items():
-        by_head[_head(tensor, tensor.dtype)].append(name)
-    dtypes = {tensor.dtype for tensor in missing.values()} & set(_DTYPES.values())
     places: dict[str, Place] = {}
-    files = [File(path=path, repository=each.repository) for each in matching_folders(module) for path in each.files]
-    for file in files:
-        with suppress(OSError, SafetensorError, RuntimeError), safe_open(file.path, "pt") as opened:
-            for key in opened.keys():  # noqa: SIM118  The file is not a mapping.
-                for name in (name for dtype in dtypes for name in by_head[_head(_mapped(file, key), dtype)]):
-                    if name not in places and _holds(file, key, tensor := missing[name]):
-                        digest = weights.tensor_digest(tensor)
-                        places[name] = Place(file=file, key=key, dtype=str(tensor.dtype), digest=digest)
+    for folder in matching_folders(module):
+        stored = stored_digests(folder, [each for name, each in missing.items() if name not in places])
+        for name, tensor in missing.items():
+            if name not in places and (found := stored.get(digest := weights.tensor_digest(tensor))):
+                file = File(path=found.file, repository=folder.repository)
+                places[name] = Place(file=file, key=found.key, dtype=str(tensor.dtype), digest=digest)
     return BaseFiles(places=places, ties=ties) if places.keys() == missing.keys() else None
-
-
-def _head(tensor: Tensor, dtype: torch.dtype) -> tuple[object, ...]:
-    """Returns a key for looking up a weight: `dtype`, the weight's shape, and its first values converted to `dtype`."""
-    return dtype, tensor.shape, *tensor.flatten()[:_HEAD].to(dtype).tolist()
-
-
-def _mapped(file: File, key: str) -> Tensor:
-    """Returns the tensor named `key` in a safetensors file, mapped into memory.
-
-    Only the parts that the caller reads take memory, and only while the tensor lives.
-    """
-    with safe_open(file.path, "pt") as opened:
-        tensor: Tensor = opened.get_tensor(key)
-        return tensor
-
-
-def _holds(file: File, key: str, tensor: Tensor) -> bool:
-    """Returns whether the file's tensor named `key` equals `tensor`, after conversion to the dtype of `tensor`.
-
-    It compares bits and not numbers, because the digest that later checks the weight does so too.
-    """
-    numbers = tensor.contiguous().flatten()
-    for begin in range(0, len(numbers), _COMPARED_AT_ONCE):
-        part = slice(begin, begin + _COMPARED_AT_ONCE)
-        stored = _mapped(file, key).flatten()[part].to(tensor.dtype)
-        if not torch.equal(stored.view(torch.uint8), numbers[part].cpu().view(torch.uint8)):
-            return False
-    return True

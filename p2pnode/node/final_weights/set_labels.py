@@ -6,7 +6,6 @@ The module needs no torch.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Self
 
@@ -27,7 +26,14 @@ def set_metadata(genesis: Genesis) -> dict[str, str]:
     return members | {"left_out": genesis.left_out.member, "main_network": genesis.left_out.main}
 
 
-class _Stated(Settings):
+class SetLabel(Settings):
+    """A SetLabel holds what a model's metadata say of its set. Only the model's certificate proves it.
+
+    Args:
+        leave_one_out: the names of all members. The set has one model without each of them.
+        left_out: the member that had no effect on this model, or None if this is the network's model.
+    """
+
     leave_one_out: Annotated[list[Name], Field(min_length=2, max_length=MEMBERS_MAX)]
     network: Digest
     left_out: Name | None = None
@@ -41,20 +47,10 @@ class _Stated(Settings):
             raise ValueError("its metadata leave out no member of a main run")
         return self
 
-
-@dataclass(frozen=True)
-class SetLabel:
-    """A SetLabel holds what a model's metadata say of its set. Only the model's certificate proves it.
-
-    Args:
-        members: the names of all members. The set has one model without each of them.
-        main: the hash of the network with which the main run finished.
-        left_out: the member that had no effect on this model, or None if this is the network's model.
-    """
-
-    members: tuple[str, ...]
-    main: str
-    left_out: str | None
+    @property
+    def main(self) -> str:
+        """The hash of the network with which the main run finished."""
+        return self.main_network or self.network
 
     @classmethod
     def of(cls, metadata: Mapping[str, str], file: Path) -> Self | None:
@@ -67,10 +63,9 @@ class SetLabel:
         """
         if "leave_one_out" not in metadata and "left_out" not in metadata:
             return None
-        values = {name: metadata[name] for name in _Stated.model_fields if name in metadata}
+        values = {name: metadata[name] for name in cls.model_fields if name in metadata}
         names = metadata.get("leave_one_out", "").split(",", MEMBERS_MAX)
-        stated = check(_Stated, values | {"leave_one_out": names}, file, "export the model again")
-        return cls(tuple(stated.leave_one_out), stated.main_network or stated.network, stated.left_out)
+        return check(cls, values | {"leave_one_out": names}, file, "export the model again")
 
 
 def left_out_in(metadata: Mapping[str, str], file: Path) -> str | None:

@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from typing import NamedTuple
 
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis, Member
@@ -15,13 +14,6 @@ from p2pnode.outputs.status import ProofJson
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.system.files import exists
-
-
-class _Conviction(NamedTuple):
-    """A member, and the proof that it equivocated."""
-
-    member: Member
-    proof: Equivocation
 
 
 def equivocators(run: Home, genesis: Genesis) -> set[str]:
@@ -41,17 +33,14 @@ def equivocators(run: Home, genesis: Genesis) -> set[str]:
     return {names[key] for key in keys if key in names}
 
 
-def expelled(run: Home, genesis: Genesis, accused: Collection[Member] = ()) -> int:
-    """Returns how many proven equivocators have left the run before this network. A new key is no departure.
+def expelled(run: Home, genesis: Genesis, accused: Collection[Member] = ()) -> list[str]:
+    """Returns a name for each key of the proven equivocators that have left the run before this network.
+
+    A new key is no departure.
 
     Args:
         accused: the members that an open proposal calls proven. They will count as proven if it is decided.
     """
-    return len(expelled_names(run, genesis, accused))
-
-
-def expelled_names(run: Home, genesis: Genesis, accused: Collection[Member] = ()) -> list[str]:
-    """Returns one name for each key that `expelled` counts."""
     present = {one for member in genesis.members for one in (member.name, member.public_key)}
     liars = [*(member for member, _ in _convictions(run, genesis)), *_called_proven(run, genesis), *accused]
     return [*{one.public_key: one.name for one in liars if present.isdisjoint((one.name, one.public_key))}.values()]
@@ -92,8 +81,8 @@ def _called_proven(run: Home, genesis: Genesis) -> Iterator[Member]:
                 yield from (member for member in ended.members if member.name in proven)
 
 
-def _convictions(run: Home, genesis: Genesis) -> Iterator[_Conviction]:
-    """A damaged file proves nothing. `p2pnode.node.runtime.fault_log` writes the files, and reports damaged ones."""
+def _convictions(run: Home, genesis: Genesis) -> Iterator[tuple[Member, Equivocation]]:
+    """Yields each accused with its proof. A damaged file proves nothing; `FaultLog` reports it."""
     for path in sorted(run.evidence.glob(f"*.{Fault.EQUIVOCATED.value}.evidence")):
         then = genesis_in(run.proof_genesis(path.name.partition(".")[0]))
         if then is None or then.first_network != genesis.first_network:
@@ -102,4 +91,4 @@ def _convictions(run: Home, genesis: Genesis) -> Iterator[_Conviction]:
         with suppress(OSError, WireError):
             proof = decode_evidence(path.read_bytes())
             if proof.holds(then.network, keys):
-                yield _Conviction(then.members[proof.accused], proof)
+                yield then.members[proof.accused], proof

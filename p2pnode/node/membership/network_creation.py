@@ -4,7 +4,8 @@ import json
 import re
 import secrets
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -80,23 +81,12 @@ def create_home(
     Raises:
         ConfigError: if a value is wrong, the home already has a key, or it cannot be written.
     """
-    identity = NodeKey.generate()
-    values = {
-        "name": name,
-        "public_key": identity.public_key.hex(),
-        "certificate": identity.certificate(name),
-        "address": address,
-        "relays": relays,
-    }
-    card = check(Member, values, "settings")
-    config = _config(MemberSpec(name, address, settings, listen))
-    try:
+    identity, place = NodeKey.generate(), MemberSpec(name, address, settings, listen, relays)
+    card = check(Member, _card(place, identity), "settings")
+    check(NodeConfig, entries := _settings(place), f"settings of {name}")
+    with _writing():
         home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _write_home(home, identity, card, config, passphrase)
-    except OSError as error:
-        raise ConfigError(
-            f"{error.filename}: {error.strerror}; choose another folder", code="home.not-writable"
-        ) from error
+        _write_home(home, identity, card, toml_entries(entries), passphrase)
     return card
 
 
@@ -111,10 +101,7 @@ def genesis_from_cards(cards: Sequence[Path], values: Mapping[str, object]) -> G
         ConfigError: if a card or a value is wrong, two members share a name, key or address, or no theorem covers the
             network.
     """
-    members = sorted(
-        map(Member.load, cards),
-        key=lambda member: member.name,
-    )
+    members = sorted(map(Member.load, cards), key=lambda member: member.name)
     return genesis_of(values, [member.model_dump() for member in members])
 
 
@@ -129,17 +116,7 @@ def build_genesis(places: Sequence[MemberSpec], values: Mapping[str, object]) ->
         ConfigError: if a value is wrong, or no theorem covers the network.
     """
     identities = [NodeKey.generate() for _ in places]
-    members = [
-        {
-            "name": place.name,
-            "public_key": identity.public_key.hex(),
-            "certificate": identity.certificate(place.name),
-            "address": place.address,
-            "relays": place.relays,
-        }
-        for place, identity in zip(places, identities, strict=True)
-    ]
-    return genesis_of(values, members), identities
+    return genesis_of(values, [*map(_card, places, identities)]), identities
 
 
 def genesis_of(values: Mapping[str, object], members: Sequence[Mapping[str, object]]) -> Genesis:
@@ -177,7 +154,7 @@ def create_network(
         raise ConfigError(f"{taken[0]}: exists; choose another folder, a home is never overwritten", code="home.exists")
     for config in configs:
         admit(Home(folder / config.name), config, genesis)
-    try:
+    with _writing():
         folder.mkdir(parents=True, exist_ok=True)
         genesis.save(genesis_file)
         for place, member, identity, own in zip(places, genesis.members, identities, entries, strict=True):
@@ -191,10 +168,6 @@ def create_network(
             if start is not None:
                 with home.start.open("wb") as file:
                     file.writelines([start] if isinstance(start, bytes) else start)
-    except OSError as error:
-        raise ConfigError(
-            f"{error.filename}: {error.strerror}; choose another folder", code="home.not-writable"
-        ) from error
     return genesis
 
 
@@ -213,9 +186,18 @@ def _copies(place: MemberSpec) -> dict[str, str]:
     return {key: f"{key}/{file.name}" for key, file in place.settings.items() if isinstance(file, Path)}
 
 
-def _config(place: MemberSpec) -> str:
-    check(NodeConfig, values := _settings(place), f"settings of {place.name}")
-    return toml_entries(values)
+def _card(place: MemberSpec, key: NodeKey) -> dict[str, object]:
+    identity = {"name": place.name, "public_key": key.public_key.hex(), "certificate": key.certificate(place.name)}
+    return identity | {"address": place.address, "relays": place.relays}
+
+
+@contextmanager
+def _writing() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        text = f"{error.filename}: {error.strerror}; choose another folder"
+        raise ConfigError(text, code="home.not-writable") from error
 
 
 def _settings(place: MemberSpec) -> dict[str, object]:

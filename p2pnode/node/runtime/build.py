@@ -28,7 +28,6 @@ from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
 from p2pnode.node.assembly import Assembly, ByzantineWrapper, assemble
 from p2pnode.node.core_start import CoreStart, RoundsStart
 from p2pnode.node.endings.record import read_record
-from p2pnode.node.events import Action
 from p2pnode.node.membership.decisions import load_memory
 from p2pnode.node.rounds.payloads import CorruptsRounds, counts
 from p2pnode.node.rounds.upgrade_gate import UpgradeGate
@@ -145,7 +144,7 @@ def build_node(
         stores.signer.close()
         raise
     parts = node_parts(member, stores, length, partial(_resume, prepared), worker_thread, stopped, on_step, tamper)
-    parts = replace(parts, drivers=[*parts.drivers, _LastTally], site=prepared.site)
+    parts = replace(parts, site=prepared.site)
     if script is not None:
         had_finished = parts.worker.model_step >= member.genesis.training.steps
         complete_result = script.repeated_result if had_finished else parts.complete_result
@@ -325,17 +324,3 @@ def _retained_steps(genesis: Genesis, nbytes: int) -> int:
     recipe = genesis.resolved_recipe
     step_bytes = nbytes * recipe.slots(genesis.training.steps) * (genesis.committee.n if recipe.total else 1)
     return max(recipe.retained_steps, min(RETAINED_STEPS_MAX, _RETAINED_BYTES // step_bytes))
-
-
-class _LastTally(Driver):
-    """Saves the tally when the node stops."""
-
-    def __init__(self, context: DriverContext) -> None:
-        self._context = context
-
-    def perform(self, action: Action) -> bool:
-        return False
-
-    def save_last_state(self, *, finished: bool) -> None:
-        self._context.status.record_totals()
-        self._context.worker.tally.save(stops=True)

@@ -258,7 +258,7 @@ class NodeRuntime:
             device=",".join(sorted({str(each.device) for each in self.worker.trainer.exchanged})),
         )
         self._status.begin()
-        self._watch_gradients(self._before_gradient)
+        self.worker.trainer.before_gradient = self._before_gradient
         try:
             await self._admin.start()
             await self._join_peers()
@@ -581,9 +581,6 @@ class NodeRuntime:
 
     # The end.
 
-    def _watch_gradients(self, before: Callable[[], None]) -> None:
-        self.worker.trainer.before_gradient = before
-
     def _before_gradient(self) -> None:
         """A step may take minutes, and supervisors kill a node that does not stop within seconds."""
         if self._stop.is_set():
@@ -602,7 +599,7 @@ class NodeRuntime:
         with reminding(self._log_slow_stop):
             self._threads.close()
         save_status()  # after any earlier one in the journal's thread
-        self._watch_gradients(lambda: None)
+        self.worker.trainer.before_gradient = lambda: None
         with self._activity.computing():  # steps that run ahead of their round may still be under way
             for driver in self._drivers.all:
                 driver.close()
@@ -624,6 +621,10 @@ class NodeRuntime:
         with suppress(DiskError):  # the earlier file stays, and it holds only statistics
             replace_file(self.home.history, lambda fd: write_all(fd, history))
 
+    def _save_tally(self) -> None:
+        self._status.record_totals()
+        self.worker.tally.save(stops=True)
+
     def _log_slow_stop(self, seconds: int) -> None:
         reason = f"{self._activity.held_up_by() or 'a computation'} runs; a kill now loses {self._unsaved_steps()}"
         self._log.warning("still stopping", seconds=seconds, saved_steps=max(0, self.worker.saved_step), reason=reason)
@@ -635,5 +636,6 @@ class NodeRuntime:
     def _save_last_state(self) -> None:
         """Save the model of the last step, also after a failure: the user's code may have failed long after it."""
         self._drivers.save_last_state(finished=self._result is not None)
+        self._save_tally()
         if not self.faults.scores_saved:
             self.faults.save_scores_job()()

@@ -12,14 +12,12 @@ from typing import Annotated
 
 from pydantic import Field, NonNegativeInt
 
-from p2pnode.config.settings import Settings, check
+from p2pnode.config.settings import Settings
 from p2pnode.legacy.formats import WORK
 from p2pnode.monitoring.situation.state import Advice
 from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
 from p2pnode.node.runtime.spans import Spans, extended
-from p2pnode.system.files import exists, replace_file, write_all
-from p2pnode.system.json_text import dump_json
-from p2pnode.system.user_files import read_json
+from p2pnode.storage.json_records import load_json, save_json
 
 _BYTES_MAX = 4096
 
@@ -67,11 +65,8 @@ class WorkRecord:
         self.first_remedy = ""
         self.salvaged: str | None = None
         self.exclusion: Callable[[], Advice | None] = lambda: None
-        if not exists(path):
-            return
-        remedy = "delete it; the node then forgets which steps it lost"
-        saved = check(_Saved, WORK.content(read_json(path, _BYTES_MAX, remedy, remedy), path), path)
-        if saved.network == self._network:
+        saved = load_json(_Saved, WORK, path, "delete it; the node then forgets which steps it lost", _BYTES_MAX)
+        if saved is not None and saved.network == self._network:
             self._first_step, self._next_step = saved.first_step, saved.next_step
             self._loaded = True
             self.skipped, self.discarded, self._diverged = saved.skipped, saved.discarded, saved.diverged
@@ -209,5 +204,4 @@ class WorkRecord:
             ruined=self._ruined,
             missed=None if self.missed is None else [list(span) for span in self.missed],
         )
-        text = dump_json({"version": WORK.version, **saved.model_dump()}) + "\n"
-        replace_file(self._path, lambda fd: write_all(fd, text.encode()))
+        save_json(self._path, WORK, saved.model_dump())

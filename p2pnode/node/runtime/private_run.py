@@ -16,8 +16,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, unless_bad
 from p2pnode.legacy.formats import PRIVACY
 from p2pnode.sitedata.privacy_record import KEY, PrivacyRecord, protected_group, read_privacy
-from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.json_text import dump_json
+from p2pnode.storage.json_records import save_json
 from p2pnode.training.differential_privacy.ledger import Ledger, PrivateRun, paid_scales
 from p2pnode.training.differential_privacy.private_gradients import SECRET_BYTES, PrivateSums
 
@@ -86,5 +85,4 @@ def _read(home: Home) -> tuple[PrivacyRecord, dict[bytes, PrivateRun]]:
 
 def _write(home: Home, rows: PrivacyRecord, runs: Mapping[bytes, PrivateRun]) -> None:
     entries = {network.hex(): run.model_dump() for network, run in runs.items()}
-    content = dump_json({"version": PRIVACY.version, **entries, KEY: rows.model_dump()}, indent=2)
-    replace_file(home.privacy, lambda fd: write_all(fd, content.encode() + b"\n"))
+    save_json(home.privacy, PRIVACY, {**entries, KEY: rows.model_dump()}, indent=2)

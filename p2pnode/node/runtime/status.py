@@ -6,7 +6,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
+from typing import cast
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
@@ -89,6 +90,8 @@ class Result:
     last_step_at: float
     aggregated: dict[str, int]
     included: dict[str, int]
+    account: AccountJson | None = field(default=None, kw_only=True)
+    lowered: tuple[LoweredJson, ...] = field(default=(), kw_only=True)
     bytes_sent: int
     bytes_received: int
     peak_rss_mib: float
@@ -114,8 +117,6 @@ class Result:
     version: str = field(default=__version__, kw_only=True)
     scores: ScoresJson | None = field(default=None, kw_only=True)
     verdicts: tuple[ModelVerdict, ...] = field(default=(), kw_only=True)
-    account: AccountJson | None = field(default=None, kw_only=True)
-    lowered: tuple[LoweredJson, ...] = field(default=(), kw_only=True)
     logged: tuple[RunWarning, ...] = field(default=(), kw_only=True, repr=False, compare=False)
 
     @property
@@ -133,45 +134,8 @@ class Result:
         return [one.finding for one in with_result(self.logged, values)]
 
     def _without_findings(self) -> ResultJson:
-        return {
-            "name": self.name,
-            "accuracy": self.accuracy,
-            "loss": self.loss,
-            "privacy": self.privacy,
-            "steps": self.steps,
-            "first_step_at": self.first_step_at,
-            "last_step_at": self.last_step_at,
-            "aggregated": self.aggregated,
-            "included": self.included,
-            "account": self.account,
-            "lowered": list(self.lowered),
-            "bytes_sent": self.bytes_sent,
-            "bytes_received": self.bytes_received,
-            "peak_rss_mib": self.peak_rss_mib,
-            "seconds": self.seconds,
-            "phases": self.phases,
-            "skipped": self.skipped,
-            "discarded": self.discarded,
-            "miscalculations": self.miscalculations,
-            "seen": _ranges(self.seen),
-            "missed": _ranges(self.missed),
-            "failure": self.failure,
-            "certified": self.certified,
-            "kept_step": self.kept_step,
-            "computing_share": self.computing_share,
-            "used_by_peers": self.used_by_peers,
-            "metrics": self.metrics,
-            "samples": None if self.samples is None else finite(asdict(self.samples)),
-            "data_notes": list(self.data_notes),
-            "choice": self.choice,
-            "comparison": None if self.comparison is None else finite(asdict(self.comparison)),
-            "calibration": None if self.calibration is None else finite(asdict(self.calibration)),
-            "roc": [finite(asdict(one)) for one in self.roc],
-            "version": self.version,
-            "scores": self.scores,
-            "verdicts": [{"kind": one.kind, "text": one.text} for one in self.verdicts],
-            "findings": [],
-        }
+        values = {one.name: getattr(self, one.name) for one in fields(self) if one.name != "logged"}
+        return cast(ResultJson, {name: _as_json(value) for name, value in values.items()} | {"findings": []})
 
     def save(self, home: Home) -> None:
         """Write `result.json` durably."""
@@ -364,8 +328,8 @@ class NodeStatus:
             "evidence": self._named(sorted(self._faults.proofs)),
             "proofs": self._faults.evidence(),
             "links": [self._link(peer) for peer in self._genesis.committee.members if peer != self._mesh.me],
-            "aggregated": self._worker.tally.aggregated,
-            "included": self._worker.tally.included,
+            "aggregated": self._worker.tally.counts.aggregated,
+            "included": self._worker.tally.counts.included,
             "account": self.account,
             "lowered": self._worker.lowered,
             "missed": _ranges(self._worker.work.missed),
@@ -406,7 +370,7 @@ class NodeStatus:
         beyond = {
             "scores": self.scores(),
             "metrics": metrics,
-            "seen": _ranges(tally.seen),
+            "seen": _ranges(tally.counts.seen),
             "skipped": self._worker.work.skipped,
             **tally.totals.model_dump(),
         }
@@ -445,15 +409,15 @@ class NodeStatus:
             finite(evaluation.loss),
             self._worker.privacy,
             self._steps_taken,
-            aggregated=tally.aggregated,
-            included=tally.included,
+            aggregated=tally.counts.aggregated,
+            included=tally.counts.included,
             account=self.account,
             lowered=tuple(self._worker.lowered),
             **tally.totals.model_dump(),
             metrics={name: finite(value) for name, value in evaluation.metrics.items()},
             skipped=self._worker.work.skipped,
             discarded=self._worker.work.discarded,
-            seen=tally.seen,
+            seen=tally.counts.seen,
             missed=self._worker.work.missed,
             failure=self._failure(),
             certified=None if final is None else final.certified and self._worker.kept_step is None,
@@ -576,6 +540,13 @@ def _subject(message: WireMessage | None) -> tuple[str, Slot | None]:
     if isinstance(message, RoundMessage):  # a round is the only exchange of its step
         return BODY_KINDS[type(message.body)], Slot(message.slot.step)
     return VECTOR if message is None else KINDS[type(message)], getattr(message, "slot", None)
+
+
+def _as_json(value: object) -> object:
+    """Returns a field of a `Result` with lists in place of tuples, and dictionaries in place of dataclasses."""
+    if isinstance(value, tuple):
+        return [*map(_as_json, value)]
+    return finite(asdict(value)) if is_dataclass(value) and not isinstance(value, type) else value
 
 
 def _ranges(spans: Spans | None) -> list[list[int]] | None:

@@ -27,7 +27,8 @@ class StopSignals:
 
     def __init__(self, ends_process: bool = False) -> None:
         self._ends_process = ends_process
-        self._received = False
+        self.received = False
+        """Whether a signal has come."""
         self._pass_on: Callable[[], object] | None = None
         self._deadline = StopDeadline(EXIT_GOOD if ends_process else 128 + signal.SIGTERM)
 
@@ -47,11 +48,6 @@ class StopSignals:
         for number, handler in after.items():
             signal.signal(number, handler)
 
-    @property
-    def received(self) -> bool:
-        """Whether a signal has come."""
-        return self._received
-
     def watch(self, node: Stoppable | None) -> None:
         """Names the node whose work a stop waits for. None says that a node starts, which has nothing to save."""
         self._deadline.node = node
@@ -60,11 +56,11 @@ class StopSignals:
         """Call `stop` in the running loop at the next signal; or now, if one came already."""
         loop = asyncio.get_running_loop()
         self._pass_on = lambda: loop.is_closed() or loop.call_soon_threadsafe(stop)
-        if self._received:
+        if self.received:
             stop()
 
     def _receive(self, number: int, _: FrameType | None) -> None:
-        self._received = True
+        self.received = True
         if number != signal.SIGINT:
             self._deadline.start()
         signal.signal(signal.SIGINT, signal.SIG_DFL)

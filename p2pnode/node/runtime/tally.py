@@ -31,7 +31,6 @@ from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.members.figures import Figures
 from p2pnode.monitoring.usage import PeerUsage
 from p2pnode.node.runtime.member_counts import MemberCounts
-from p2pnode.node.runtime.spans import Spans
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.system.files import exists, replace_file, write_all
 from p2pnode.system.json_text import dump_json
@@ -98,6 +97,7 @@ class RunCounts:
     """The counts of one node. The worker's thread counts and saves; any thread may read.
 
     Attributes:
+        counts: those of the run so far. Each count replaces them.
         measured: the totals of this process so far. The status sets them.
         tie: the last tie of the run, if it has had one. The event loop sets it.
     """
@@ -106,25 +106,12 @@ class RunCounts:
         self._home, self._history, self._log = home, history, log
         self._network, self._steps = genesis.first_network.hex(), genesis.training.steps
         self._names = [member.name for member in genesis.members]
-        self._counts = MemberCounts.empty()
+        self.counts = MemberCounts.empty()
         self._at_best: MemberCounts | None = None
         self.measured = self._earlier = Totals()
         self.tie: Tie | None = None
         self._concluded: Totals | None = None
         self._history_at = time.monotonic()
-
-    @property
-    def aggregated(self) -> dict[str, int]:
-        """As in `Result`, like `included` and `seen`. Each count replaces them."""
-        return self._counts.aggregated
-
-    @property
-    def included(self) -> dict[str, int]:
-        return self._counts.included
-
-    @property
-    def seen(self) -> Spans | None:
-        return self._counts.seen
 
     def resume(self, first_step: int) -> None:
         """Go on from what the home has. The node repeats the steps from `first_step` on.
@@ -140,7 +127,7 @@ class RunCounts:
         recent = self._load(home.recent_tally, _read_recent) or new
         durable, recent = (one if one.network == self._network else new for one in (durable, recent))
         latest = recent if recent.last > durable.last else durable
-        self._counts, self._at_best, self._earlier = latest.counts, latest.at_best, latest.totals
+        self.counts, self._at_best, self._earlier = latest.counts, latest.at_best, latest.totals
         self.tie = durable.tie
         self._concluded = None if result is None else result.totals
         usage = {PeerId(peer): durable.usage[name] for peer, name in enumerate(self._names) if name in durable.usage}
@@ -172,13 +159,13 @@ class RunCounts:
             weights: those of the included members, where 1 is as much as in a plain mean; None if they are unknown.
             best_round: the round of the best model so far, if the network keeps one.
         """
-        if slot <= Slot(*self._counts.last):
+        if slot <= Slot(*self.counts.last):
             return
-        if best_round is not None and self._counts.last_round <= best_round:
-            self._at_best = self._counts  # this also holds if the node missed the best round
+        if best_round is not None and self.counts.last_round <= best_round:
+            self._at_best = self.counts  # this also holds if the node missed the best round
         names = self._names
         parts = {names[peer]: None if weights is None else weights[peer] for peer in included}
-        self._counts = self._counts.after(slot, names, [names[peer] for peer in aggregated], parts)
+        self.counts = self.counts.after(slot, names, [names[peer] for peer in aggregated], parts)
 
     def end_step(self) -> None:
         """Let the counts outlast this process."""
@@ -217,7 +204,7 @@ class RunCounts:
             "usage": {},
             "figures": {},
         }
-        return _Saved.model_construct(None, **vars(self._counts), **own)
+        return _Saved.model_construct(None, **vars(self.counts), **own)
 
     def _load[Loaded](self, path: Path, read: Callable[[Path], Loaded]) -> Loaded | None:
         try:

@@ -274,7 +274,6 @@ def build_trainer(
     config: NodeConfig,
     me: int,
     given: Task | None = None,
-    prepare: Callable[[Task], Task] | None = None,
     private: Callable[[int, int], PrivateSums | None] | None = None,
 ) -> Trainer:
     """Create the trainer of a node.
@@ -282,7 +281,6 @@ def build_trainer(
     Args:
         home, genesis, config, given: as in `resolve_task`.
         me: the member's index.
-        prepare: changes the task before training; None leaves it.
         private: (samples in a batch, samples of the node) → draws for a private run, None for any other. Without it,
             the trainer of a private run only evaluates.
 
@@ -295,7 +293,7 @@ def build_trainer(
     padded = training.pad_batch and (config.local_batch or genesis.training.local_batch)
     peers = {member.name for member in genesis.members} - {genesis.members[me].name, genesis.left_out_name}
     trainer = trainer_class(genesis.resolved_recipe)(
-        task if prepare is None else prepare(task),
+        task,
         indices,
         genesis.seed,
         me,

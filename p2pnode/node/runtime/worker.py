@@ -465,8 +465,8 @@ class Worker(ABC):
     def never_counted(self) -> list[str]:
         """Returns the peers of a changed network of which no step of this node has had an update."""
         # An update may have counted in a missed step.
-        is_known = self.work.missed == () and self.tally.aggregated
-        return [name for name in self._awaited if is_known and name not in self.tally.aggregated]
+        is_known = self.work.missed == () and self.tally.counts.aggregated
+        return [name for name in self._awaited if is_known and name not in self.tally.counts.aggregated]
 
     def _evaluate_final(self) -> Evaluation | None:
         return self._evaluate(self._steps, None)

@@ -17,7 +17,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import Interrupted
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.training.datasets.batches import call, moved
-from p2pnode.training.evaluation.scoring import judge
+from p2pnode.training.evaluation.scoring import read_predictions
 from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.rehearsal import tried_out
 from p2pnode.training.tasks.task import Task
@@ -142,7 +142,8 @@ def score(
     for rows in unless_stopped(task.test.batches(batch, limit), stopped):
         features, labels = moved(task.test.take(rows), device)
         with task.defaults_on(device):
-            right = judge(task.loss, call(module, features), labels)[1]
+            judged = read_predictions(task.loss, call(module, features), labels, ())[1]
+        right = None if judged is None else judged[1][judged[2]]
         if right is None or not isinstance(labels, Tensor) or not len(rows) == len(right) == labels.numel():
             return _losses(module, task, device, stopped)
         values.append(right)

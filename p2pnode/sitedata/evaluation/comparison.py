@@ -70,9 +70,14 @@ class Scores:
         """Returns the further measures of a table model by name: the AUC and the Brier score for classes, or R² for
         numbers.
 
-        The result is empty if the scores do not include the model's outputs.
+        It leaves out any that these rows do not define, and all if the scores lack the model's outputs.
         """
-        return {} if self.outputs is None or self.truth is None else measures.of_outputs(self.outputs, self.truth)
+        if (outputs := self.outputs) is None or (truth := self.truth) is None:
+            return {}
+        if outputs.shape[1] == 1:
+            return {"R²": Estimate.mean(1 - (outputs[:, 0] - truth) ** 2 / truth.var())} if np.ptp(truth) else {}
+        area, brier = measures.auc(outputs, truth), Estimate.mean(measures.brier_scores(outputs, truth))
+        return {"Brier score": brier} if area is None else {"AUC": area, "Brier score": brier}
 
     @property
     def error(self) -> Estimate:
@@ -89,7 +94,11 @@ class Scores:
         The score is the accuracy of always guessing the commonest class, or the mean absolute error of guessing the
         median.
         """
-        return None if self.outputs is None or self.truth is None else measures.guessing(self.outputs, self.truth)
+        if self.outputs is None or (truth := self.truth) is None:
+            return None
+        if self.outputs.shape[1] == 1:
+            return float(np.abs(truth - np.median(truth)).mean())
+        return float(np.bincount(truth.astype(int)).max() / len(truth))
 
     def calibration(self, classes: tuple[str, ...]) -> Calibration | None:
         """Returns how well the model's predictions agree with the observed outcomes, or None if the scores do not

@@ -121,44 +121,12 @@ def auc(risks: Numbers, labels: Numbers) -> Estimate | None:
     return Estimate(float(value / len(judged)), influence / len(judged) if counts.min() >= _CLASS_ROWS_MIN else None)
 
 
-def brier(risks: Numbers, labels: Numbers) -> Estimate:
-    """Returns the Brier score of predicted probabilities of shape (rows, classes), from 0 for the best to 1 for the
-    worst.
+def brier_scores(risks: Numbers, labels: Numbers) -> Numbers:
+    """Returns each row's Brier score for probabilities of shape (rows, classes), from 0 for the best to 1.
 
-    It is half the squared error, summed over the classes and averaged over the rows. It punishes bad ranking and bad
-    calibration alike.
+    It is half the squared error, summed over the classes. It punishes bad ranking and bad calibration alike.
     """
-    return Estimate.mean(((risks**2).sum(1) - 2 * risks[np.arange(len(labels)), labels.astype(int)] + 1) / 2)
-
-
-def explained(predicted: Numbers, truth: Numbers) -> Estimate | None:
-    """Returns R², the share of the true values' variance that the predictions explain, or None if the true values are
-    constant.
-    """
-    return Estimate.mean(1 - (predicted - truth) ** 2 / truth.var()) if np.ptp(truth) else None
-
-
-def of_outputs(outputs: Numbers, truth: Numbers) -> dict[str, Estimate]:
-    """Returns the measures of a model's predictions by name, and leaves out any that is undefined for these rows.
-
-    Probabilities of shape (rows, classes) get the AUC and the Brier score. Numbers of shape (rows, 1) get R².
-    """
-    if outputs.shape[1] == 1:
-        found = {"R²": explained(outputs[:, 0], truth)}
-    else:
-        found = {"AUC": auc(outputs, truth), "Brier score": brier(outputs, truth)}
-    return {name: estimate for name, estimate in found.items() if estimate is not None}
-
-
-def guessing(outputs: Numbers, truth: Numbers) -> float:
-    """Returns the score of a trivial guess that uses no feature, as a baseline for a model.
-
-    For classes, it is the accuracy of always guessing the commonest class. For numbers, it is the mean absolute error
-    of guessing the median. Only the shape of `outputs` is used: one column means numbers.
-    """
-    if outputs.shape[1] == 1:
-        return float(np.abs(truth - np.median(truth)).mean())
-    return float(np.bincount(truth.astype(int)).max() / len(truth))
+    return np.asarray(((risks**2).sum(1) - 2 * risks[np.arange(len(labels)), labels.astype(int)] + 1) / 2)
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ from typing import Literal, Self
 import numpy as np
 
 from p2pnode.protocols.committee import one_honest_quorum
+from p2pnode.sitedata.evaluation import measures
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.sitedata.evaluation.measures import Estimate, wilson
 from p2pnode.sitedata.statistics import Numbers
@@ -90,9 +91,8 @@ class Preference:
 
 
 def brier_scores(risks: Numbers, labels: Numbers) -> Numbers:
-    """Returns the terms of `measures.brier`, one for each sample. A prediction that is not finite gets the worst, 1."""
-    true = risks[np.arange(len(labels)), labels.astype(int)]
-    return np.asarray(np.nan_to_num(((risks**2).sum(1) - 2 * true + 1) / 2, nan=1.0))
+    """Returns each sample's Brier score. A prediction that is not finite gets the worst, 1."""
+    return np.nan_to_num(measures.brier_scores(risks, labels), nan=1.0)
 
 
 def preferred(pairs: Mapping[str, tuple[Tested, Tested]], models: int) -> Preference | None:

@@ -99,6 +99,9 @@ class Samples:
         weights: a tensor of shape (N,) that says how often each sample is drawn for training, relative to the others.
             No weight is negative. It is None if all samples are equally likely.
         loader: the `DataLoader` that was given, or None.
+        source: the data set, arrays or data frames as the user gave them, with any names of columns and classes. Of a
+            `DataLoader`, it is the part of its data set that its sampler can draw.
+        tensors: all samples as one batch if they are held as tensors, and None if they are read on demand.
 
     Raises:
         ConfigError: if the data cannot be indexed, are empty or not numeric, or have an unsupported sampler.
@@ -107,7 +110,7 @@ class Samples:
     def __init__(self, given: object, what: str = "data") -> None:
         self._what = what
         self.loader = given if isinstance(given, DataLoader) else None
-        self._source = given
+        self.source = given
         given = _arrays_as_tensors(given)
         self._collate: Callable[[list[Any]], Any] = default_collate
         self.weights: Tensor | None = None
@@ -115,7 +118,7 @@ class Samples:
         self._drop_last = False
         if isinstance(given, DataLoader):
             self._collate = given.collate_fn
-            self._source = given = self._sampled(given)
+            self.source = given = self._sampled(given)
         if isinstance(given, IterableDataset) or not hasattr(given, "__getitem__") or not hasattr(given, "__len__"):
             raise ConfigError(
                 f"{what}: a {type(given).__name__} cannot be indexed, and a restarted node must draw the same samples "
@@ -124,8 +127,8 @@ class Samples:
                 code="data.not-indexable",
             )
         self._dataset: Any = given
-        self._tensors = _tensors(given) if self._collate is default_collate else None
-        if self._tensors is None and isinstance(given, Mapping):
+        self.tensors = _tensors(given) if self._collate is default_collate else None
+        if self.tensors is None and isinstance(given, Mapping):
             raise ConfigError(
                 f"{what}: a {type(given).__name__} of {', '.join(map(str, given))} has no numbered samples",
                 remedy="give one data set, or tensors with one row per sample",
@@ -135,29 +138,16 @@ class Samples:
             raise ConfigError(f"{what}: no samples", remedy="give at least one", code="data.empty")
 
     def __len__(self) -> int:
-        return len(self._dataset) if self._tensors is None else samples_in(self._tensors)
-
-    @property
-    def source(self) -> object:
-        """Returns the data set, arrays or data frames as the user gave them, with any names of columns and classes.
-
-        If the user gave a `DataLoader`, this is the part of its data set that its sampler can draw.
-        """
-        return self._source
-
-    @property
-    def tensors(self) -> Batch | None:
-        """Returns all samples as one batch if they are held as tensors, and None if they are read on demand."""
-        return self._tensors
+        return len(self._dataset) if self.tensors is None else samples_in(self.tensors)
 
     def mapped(self, change: Callable[[Batch], Batch]) -> Samples:
         """Returns a copy of this data set that draws the same samples, but applies `change` to its batches."""
         other = copy.copy(self)
         vars(other).pop("labels", None)
-        if self._tensors is None:
+        if self.tensors is None:
             other._collate = partial(_collate_and_change, self._collate, change)
         else:
-            other._tensors = change(self._tensors)
+            other.tensors = change(self.tensors)
         return other
 
     @property
@@ -166,7 +156,7 @@ class Samples:
 
         That is possible for all data that are not held as plain tensors.
         """
-        return self._tensors is None
+        return self.tensors is None
 
     @property
     def workers(self) -> int:
@@ -174,14 +164,14 @@ class Samples:
 
         The number is 0 without a loader, and for data that are held as plain tensors.
         """
-        return self.loader.num_workers if self.loader is not None and self._tensors is None else 0
+        return self.loader.num_workers if self.loader is not None and self.tensors is None else 0
 
     def identities(self) -> npt.NDArray[np.complex128]:
         """Returns a number for each sample that says where it is stored, to find shared or repeated samples.
 
         The same stored sample has the same number in every data set. A copy of it has another number.
         """
-        return identities(self._source, len(self))
+        return identities(self.source, len(self))
 
     def unused(self, *, training: bool) -> list[str]:
         """Returns a warning for each feature of the user's loader or data set that the node ignores.
@@ -208,8 +198,8 @@ class Samples:
         Raises:
             ConfigError: if a batch's labels are neither a tensor, nor a mapping with a tensor under the key `labels`.
         """
-        if self._tensors is not None:
-            return self._labels_in(inputs_and_labels(self._tensors)[1])
+        if self.tensors is not None:
+            return self._labels_in(inputs_and_labels(self.tensors)[1])
         # The seed is fixed, because all members must read the same labels even if the data set draws random numbers.
         with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):
             taken = [
@@ -220,8 +210,8 @@ class Samples:
 
     def take(self, numbers: Tensor) -> tuple[Batch, Batch]:
         """Returns the samples with the indices `numbers`, in this order, as one batch of (features, labels)."""
-        if self._tensors is not None:
-            return inputs_and_labels(map_tensors(lambda parts: _rows_at(parts[0], numbers), self._tensors))
+        if self.tensors is not None:
+            return inputs_and_labels(map_tensors(lambda parts: _rows_at(parts[0], numbers), self.tensors))
         return inputs_and_labels(read_batch(self._dataset, numbers.tolist(), self._collate, self._what))
 
     def take_apart(self, numbers: Tensor) -> list[tuple[Batch, Batch]]:
@@ -230,7 +220,7 @@ class Samples:
         Samples that are held as tensors come in one batch. Any other sample comes in a batch of its own, because a
         collate function could mix it with others.
         """
-        apart = [numbers] if self._tensors is not None else torch.split(numbers, 1)
+        apart = [numbers] if self.tensors is not None else torch.split(numbers, 1)
         return [self.take(part) for part in apart if len(part)]
 
     def batches(self, most: int, limit: int | None = None) -> Sequence[Tensor]:
@@ -264,8 +254,8 @@ class Samples:
             labels = relabel(self._labels_in(inputs_and_labels(batch)[1]))
             return {**batch, _LABELS: labels} if isinstance(batch, Mapping) else (*batch[:-1], labels)
 
-        if self._tensors is not None:
-            return Samples(changed(self._tensors), self._what)
+        if self.tensors is not None:
+            return Samples(changed(self.tensors), self._what)
         size, collate = self._batch_size or _PIECE, self._collate
         loader = DataLoader(
             self._dataset, size, drop_last=self._drop_last, collate_fn=lambda samples: changed(collate(samples))

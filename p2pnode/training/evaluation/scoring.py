@@ -201,27 +201,6 @@ def vocabulary(module: nn.Module) -> int:
     return max(embedded & predicted, default=0)
 
 
-def judge(
-    loss: BatchLoss,
-    outputs: Any,  # noqa: ANN401  as the model returns them
-    labels: Batch,
-    within: Sequence[_Call] = (),
-) -> tuple[Tensor, Tensor | None]:
-    """Computes the loss of a batch, and finds out which of its labels the model predicted correctly.
-
-    The predictions are read from the one call that the loss makes to a classification loss of torch.
-
-    Args:
-        within: the calls of torch's losses that the model itself made. They are used if the loss makes none.
-
-    Returns:
-        The loss, and a boolean tensor of shape (n,) that says for each label that the loss counts whether it was
-        predicted. The tensor is None if the loss does not reveal the predictions.
-    """
-    value, judged = read_predictions(loss, outputs, labels, within)
-    return value, None if judged is None else judged[1][judged[2]]
-
-
 def read_predictions(
     loss: BatchLoss, outputs: Batch, labels: Batch, within: Sequence[_Call]
 ) -> tuple[Tensor, tuple[_Call, Tensor, Tensor] | None]:

@@ -206,19 +206,20 @@ class Course:
 
     Attributes:
         number: the last local step at which the rate was noted. The rate stays the same until the next one.
+        still_rises: whether the last rate is above all earlier ones.
     """
 
     def __init__(self, steps: int, rate: float) -> None:
         self._steps, self.number = steps, 0
         self._rate = self._peak = self._lowest = rate
         self._lowest_at = self._vanished = 0
-        self._is_record = False
+        self.still_rises = False
 
     def note(self, number: int, rate: float) -> None:
         """Takes the rate of a later local step."""
         self._vanished += (number - self.number) * (self._rate < VANISHED * self._peak)
-        self._is_record = rate > self._peak
-        if self._is_record or rate < self._lowest:
+        self.still_rises = rate > self._peak
+        if self.still_rises or rate < self._lowest:
             self._lowest, self._lowest_at = rate, number
         self.number, self._rate, self._peak = number, rate, max(rate, self._peak)
 
@@ -226,11 +227,6 @@ class Course:
     def vanished(self) -> int:
         """Returns the number of steps whose rate is a negligible share of an earlier one."""
         return self._vanished + (self._steps - self.number) * (self._rate < VANISHED * self._peak)
-
-    @property
-    def still_rises(self) -> bool:
-        """Returns whether the last rate is above all earlier ones."""
-        return self._is_record
 
     @property
     def turning_point(self) -> int | None:

@@ -1,24 +1,8 @@
-"""Describes why p2pnode cannot store or exchange a tensor. This module does not import torch."""
+"""Refuses a model whose builds differ in tensors that do not travel. This module does not import torch."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 from p2pnode.errors import ConfigError
-
-
-@dataclass(frozen=True)
-class Obstacle:
-    """States why a tensor cannot be stored in a file or exchanged with peers. The caller turns it into an error.
-
-    Attributes:
-        text: The cause, worded to follow the tensor's name, such as "is not dense".
-        remedy: The change that the user can make to remove the obstacle.
-        code: The code of the error, such as `model.parameter-not-dense`.
-    """
-
-    text: str
-    remedy: str
-    code: str
 
 
 def require_repeated(first: Mapping[str, str], second: Mapping[str, str]) -> None:

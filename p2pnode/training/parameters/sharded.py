@@ -11,7 +11,6 @@ from typing import Any, Protocol
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.training.parameters.obstacles import Obstacle
 
 type Box = tuple[slice, ...]
 """A box is the part of a whole tensor that one rank holds, given as one slice for each dimension."""
@@ -69,14 +68,14 @@ def own_class(layer: nn.Module) -> type:
     return next((each for each in type(layer).__bases__[1:] if is_gathering(layer)), type(layer))
 
 
-def layout_obstacle(weight: Any) -> Obstacle | None:  # noqa: ANN401  a DTensor
+def layout_obstacle(weight: Any) -> ConfigError | None:  # noqa: ANN401  a DTensor
     """Returns the reason why the node cannot gather this sharded weight, with a remedy, or None if it can.
 
     The node can gather a weight if each rank holds one rectangular block, as the placements `Shard` and `Replicate`
     give.
     """
     if other := [each for each in weight.placements if type(each).__name__ not in ("Shard", "Replicate")]:
-        return Obstacle(
+        return ConfigError(
             f"is placed as {other[0]!r}, as by tensor parallelism under FSDP2",
             remedy="shard it by fully_shard alone, on a mesh of one or two dimensions",
             code="model.unsupported-sharding",

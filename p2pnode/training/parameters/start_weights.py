@@ -11,10 +11,11 @@ other values. So a home keeps a copy of the values with which its node first sta
 import json
 import platform
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from pydantic import TypeAdapter, ValidationError
@@ -29,6 +30,7 @@ from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import is_plain, matching_folders
 from p2pnode.training.parameters.pretrained_folders import Folder
 from p2pnode.training.parameters.read_constants import require_same_constants
+from p2pnode.training.parameters.tensors import is_dense
 
 _ORIGIN_MAX = 300
 """An error shows at most this many characters of the text that names the pretrained model."""
@@ -83,12 +85,10 @@ def in_pretrained_files(module: nn.Module, tensors: Mapping[str, Tensor], *, uni
         uniform: True also finds parameters that are full of one number. A new layer may be so, just as a stored one is.
     """
     parameters = {name: each for name, each in tensors.items() if isinstance(each, nn.Parameter) and is_plain(each)}
-    dtypes = defaultdict(set)
-    for parameter in parameters.values():
-        dtypes[parameter.shape].add(parameter.dtype)
     folders = matching_folders(module) if parameters else []
-    stored = {folder: _stored_digests(folder, dtypes, uniform=uniform) for folder in folders}
-    shapes = {shape for held in stored.values() for shape in held.values()}
+    counts = is_plain if uniform else _is_distinctive
+    stored = {folder: stored_digests(folder, parameters.values(), counts) for folder in folders}
+    shapes = {each.shape for held in stored.values() for each in held.values()}
     digests = {name: weights.tensor_digest(each) for name, each in parameters.items() if each.shape in shapes}
     found = {folder: [name for name, digest in digests.items() if digest in held] for folder, held in stored.items()}
     # Revisions share weights. The one that holds the most is the one that the other sites must load.
@@ -98,23 +98,28 @@ def in_pretrained_files(module: nn.Module, tensors: Mapping[str, Tensor], *, uni
     return origins
 
 
-def _stored_digests(
-    folder: Folder, dtypes: Mapping[torch.Size, set[torch.dtype]], *, uniform: bool
-) -> dict[str, torch.Size]:
-    """Returns the digests of the weights in the folder's files, each mapped to the weight's shape.
+class StoredWeight(NamedTuple):
+    file: Path
+    key: str
+    shape: torch.Size
 
-    Args:
-        dtypes: The dtypes that the model uses for each shape. A stored weight is cast to each of them before it is
-            hashed. Weights of other shapes are skipped.
-        uniform: False also skips the weights that are full of one number.
+
+def stored_digests(
+    folder: Folder, wanted: Collection[Tensor], counts: Callable[[Tensor], bool] = is_dense
+) -> dict[str, StoredWeight]:
+    """Returns the weights in the folder's files by their digests, as far as they pass the test `counts`.
+
+    A stored weight is cast to the dtype of each `wanted` tensor of its shape before it is hashed.
     """
-    shapes: dict[str, torch.Size] = {}
+    dtypes, found = defaultdict(set), dict[str, StoredWeight]()
+    for tensor in wanted:
+        dtypes[tensor.shape].add(tensor.dtype)
     for path in folder.files:
         with suppress(ConfigError):
-            for stored in weights.Stored(path).values():
-                if stored.shape in dtypes and (is_plain(stored) if uniform else _is_distinctive(stored)):
-                    shapes |= {weights.tensor_digest(stored.to(dtype)): stored.shape for dtype in dtypes[stored.shape]}
-    return shapes
+            for key, stored in weights.Stored(path).items():
+                for dtype in dtypes[stored.shape] if stored.shape in dtypes and counts(stored) else ():
+                    found.setdefault(weights.tensor_digest(stored.to(dtype)), StoredWeight(path, key, stored.shape))
+    return found
 
 
 def _is_distinctive(stored: Tensor) -> bool:

@@ -22,7 +22,7 @@ import torch
 from safetensors.torch import save
 from torch import Tensor, nn
 
-from p2pnode.training.parameters.obstacles import Obstacle
+from p2pnode.errors import ConfigError
 from p2pnode.training.parameters.sharded import access_to, is_sharded, layout_obstacle, local, pieces
 
 SMALL_BUFFER = 2**16
@@ -33,14 +33,14 @@ _QUANTIZED = {"qint8": torch.qint8, "quint8": torch.quint8, "qint32": torch.qint
 _PART = re.compile(rf"(.+):(sparse_(?:coo|csr|csc|bsr|bsc)|complex|{'|'.join(_QUANTIZED)}):(\w+)")
 
 
-def obstacle(tensor: Tensor) -> Obstacle | None:
-    """Returns the reason why no weights file can hold this tensor, with a remedy, or None if a file can hold it."""
+def obstacle(tensor: Tensor) -> ConfigError | None:
+    """Returns why no weights file can hold this tensor, worded to follow its name, or None if a file can."""
     if is_sharded(tensor):
         return layout_obstacle(tensor) or obstacle(local(tensor))
     if nn.parameter.is_lazy(tensor):
-        return Obstacle("has no shape yet", remedy="run the model once on a batch", code="model.lazy-weight")
+        return ConfigError("has no shape yet", remedy="run the model once on a batch", code="model.lazy-weight")
     if tensor.is_meta:
-        return Obstacle(
+        return ConfigError(
             "is on the meta device, so the node cannot read it",
             remedy="load the whole model, without offloading",
             code="model.offloaded-weight",
@@ -55,31 +55,31 @@ def obstacle(tensor: Tensor) -> Obstacle | None:
         kind = str(tensor.dtype)
     else:
         return None
-    return Obstacle(
+    return ConfigError(
         f"is {kind}, which no file of weights can hold",
         remedy="make it a plain tensor, or a buffer with persistent=False, which each site builds by itself",
         code="model.unstorable-weight",
     )
 
 
-def obstacle_to_exchange(parameter: Tensor) -> Obstacle | None:
+def obstacle_to_exchange(parameter: Tensor) -> ConfigError | None:
     """Returns the reason why nodes cannot exchange this trainable parameter, with a remedy, or None if they can."""
     if nn.parameter.is_lazy(parameter):
         return obstacle(parameter)
     if parameter.is_complex():
-        return Obstacle(
+        return ConfigError(
             f"is {parameter.dtype}",
             remedy="train torch.view_as_real of it, and call view_as_complex in forward",
             code="model.complex-parameter",
         )
     if not parameter.is_floating_point() or parameter.element_size() == 1:
-        return Obstacle(
+        return ConfigError(
             f"is {parameter.dtype}",
             remedy="use floating-point parameters of at least 16 bits, or freeze it",
             code="model.untrainable-dtype",
         )
     if parameter.is_nested or parameter.layout != torch.strided:
-        return Obstacle(
+        return ConfigError(
             "is not dense",
             remedy="train its values as a dense parameter, and build the tensor in forward",
             code="model.parameter-not-dense",

@@ -668,7 +668,7 @@ def _weights(module: nn.Module) -> dict[str, Tensor]:
     named = {name: each for name, each in _state_of(module).items() if isinstance(each, Tensor)}
     for name, tensor in named.items():
         if found := obstacle(tensor):
-            raise ConfigError(f"model: {name} {found.text}", remedy=found.remedy, code=found.code)
+            raise found.reworded(f"model: {name} {found.text}")
     return named
 
 

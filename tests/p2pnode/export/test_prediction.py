@@ -234,5 +234,5 @@ def test_label_is_read_as_written_or_refused(changed):
         assert changed
     else:
         assert (label and label.left_out) == metadata.get("left_out")
-        assert (label and ",".join(label.members)) == metadata.get("leave_one_out")
-        assert label is None or label.left_out in (None, *label.members)
+        assert (label and ",".join(label.leave_one_out)) == metadata.get("leave_one_out")
+        assert label is None or label.left_out in (None, *label.leave_one_out)

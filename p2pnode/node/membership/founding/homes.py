@@ -1,7 +1,6 @@
 """What the founder and the sites write to their homes. Each step can be repeated after a crash."""
 
 import fcntl
-import json
 import os
 import shutil
 import tomllib
@@ -12,7 +11,7 @@ from pathlib import Path
 
 import blake3
 
-from p2pnode.config.genesis import Genesis, Member, read_json
+from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, certified_key
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
@@ -28,9 +27,10 @@ from p2pnode.protocols.change import Decision
 from p2pnode.storage.homes.run_changes import replace_genesis
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
+from p2pnode.storage.json_records import load_json, save_json
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.system.files import exists, make_folder, replace_file, sync, write_all
-from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_text
+from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, SETTINGS_BYTES_MAX, read_text
 
 FOUNDING = Format("founding", 2)
 
@@ -170,7 +170,7 @@ class Applicant:
         if self.former_name is not None:
             _write(home.certificate, card.certificate)
             _write(home.member_card, card.card_text)
-            self.configure({**settings, "name": self.name})
+            configure(self.home, {**settings, "name": self.name})
         if exists(home.key):
             return
         with disk_errors(home.journal):
@@ -192,7 +192,7 @@ class Applicant:
         if not self.has(genesis):
             replace_genesis(home, genesis, self.offer.start if exists(self.offer.start) else None)
         self._keep_card(Genesis.load(home.genesis))
-        self.configure(settings)
+        configure(self.home, settings)
 
     def _keep_card(self, genesis: Genesis) -> None:
         if (card := next((one for one in genesis.members if one.name == self.name), None)) is not None:
@@ -245,10 +245,8 @@ class Applicant:
 
     def application(self, invitation: Invitation) -> Application | None:
         """None unless this home waits for its admission by that invitation."""
-        if not exists(self._application):
-            return None
-        application = check(Application, self._read(self._application), self._application)
-        return application if application.invitation == _digest(invitation) else None
+        application = _read_record(Application, self._application)
+        return application if application is not None and application.invitation == _digest(invitation) else None
 
     def follow(self, trusted: Genesis, decisions: Sequence[Decision], settings: Mapping[str, object]) -> None:
         """As `install`, for the network to which these decisions lead. The home keeps them."""
@@ -257,14 +255,6 @@ class Applicant:
         for decision in decisions:
             trusted = enter(self.home, trusted, decision)
         self._keep_card(trusted)
-        self.configure(settings)
-
-    def configure(self, settings: Mapping[str, object]) -> None:
-        """Change these entries of the home's `node.toml`.
-
-        Raises:
-            ConfigError: if its owner has made the file invalid meanwhile, or unfit for these entries. It then stays.
-        """
         configure(self.home, settings)
 
     def has(self, genesis: Genesis) -> bool:
@@ -280,8 +270,7 @@ class Applicant:
 
     def memory(self, invited: str | None = None) -> Memory:
         """Of this home as a founder; or as the member that has invited this site into its running network."""
-        path = self._roll_of(invited)
-        return check(Memory, self._read(path), path) if exists(path) else Memory()
+        return _read_record(Memory, self._roll_of(invited)) or Memory()
 
     def remember(self, memory: Memory, invited: str | None = None) -> None:
         _write_record(self._roll_of(invited), memory)
@@ -291,7 +280,7 @@ class Applicant:
 
     def ticket(self, terms: str) -> Ticket:
         """This site's part in the draw of circles, for the terms of this digest. A new one is kept from now on."""
-        kept = check(Ticket, self._read(self._ticket), self._ticket) if exists(self._ticket) else None
+        kept = _read_record(Ticket, self._ticket)
         if kept is None or kept.terms != terms:
             self.keep_ticket(kept := Ticket.new(terms))
         return kept
@@ -301,7 +290,7 @@ class Applicant:
 
     def receipt(self, invitation: Invitation) -> Receipt | None:
         """None unless this home has joined by that invitation."""
-        receipt = check(Receipt, self._read(self._receipt), self._receipt) if exists(self._receipt) else None
+        receipt = _read_record(Receipt, self._receipt)
         return receipt if receipt is not None and receipt.invitation == _digest(invitation) else None
 
     def conclude(self, invitation: Invitation | None, terms: str, genesis: Genesis) -> None:
@@ -314,10 +303,6 @@ class Applicant:
                 record.unlink(missing_ok=True)
             if exists(self._kept.path):
                 shutil.rmtree(self._kept.path)
-
-    @staticmethod
-    def _read(path: Path) -> dict[str, object]:
-        return FOUNDING.content(read_json(path, "make it readable", "delete it, and invite the sites again"), path)
 
 
 def has_only_begun_to_join(home: Home) -> bool:
@@ -357,7 +342,11 @@ def negotiating(home: Home) -> Iterator[None]:
 
 
 def configure(home: Home, settings: Mapping[str, object]) -> None:
-    """Does what `Applicant.configure` does, without the home's key."""
+    """Change these entries of the home's `node.toml`.
+
+    Raises:
+        ConfigError: if its owner has made the file invalid meanwhile, or unfit for these entries. It then stays.
+    """
     _write(home.config, _configured(home, settings))
 
 
@@ -396,8 +385,12 @@ def _edited(text: str, settings: Mapping[str, object]) -> str:
     return edited
 
 
+def _read_record[Record: Settings](kind: type[Record], path: Path) -> Record | None:
+    return load_json(kind, FOUNDING, path, "delete it, and invite the sites again", RECORD_FILE_BYTES_MAX)
+
+
 def _write_record(path: Path, record: Settings) -> None:
-    _write(path, json.dumps({"version": FOUNDING.version, **record.model_dump(mode="json")}, indent=2) + "\n")
+    save_json(path, FOUNDING, record.model_dump(mode="json"), indent=2)
 
 
 def _write(path: Path, text: str) -> None:

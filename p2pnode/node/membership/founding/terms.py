@@ -23,8 +23,6 @@ _SPARE_BYTES, _BYTES_PER_PARAMETER = 2**30, 2**10
 SHORT_DIGITS = 32
 """Of the terms' digest, for people to pass on: 128 bits."""
 
-_CHUNK_BYTES = 2**20
-
 
 @dataclass(frozen=True)
 class Terms:
@@ -114,14 +112,6 @@ def require_room(terms: Terms, folder: Path) -> None:
             remedy="free disk space",
             code="disk.no-room-for-weights",
         )
-
-
-def file_digest(path: Path) -> str:
-    digest = blake3.blake3()
-    with path.open("rb") as file:
-        while chunk := file.read(_CHUNK_BYTES):
-            digest.update(chunk)
-    return digest.hexdigest()
 
 
 def _without_cards(genesis: Genesis) -> dict[str, Any]:

@@ -22,8 +22,7 @@ from p2pnode.node.rounds.certified.manifest import Manifest
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.storage.homes.run_sets import main_run
-from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.json_text import dump_json
+from p2pnode.storage.json_records import save_json
 from p2pnode.system.network_name import network_name
 from p2pnode.system.user_files import read_json
 from p2pnode.training.parameters import weights
@@ -107,8 +106,7 @@ class Certificate(Settings):
         return check(cls, FORMAT.content(read_json(path, _BYTES_MAX, missing, _AGAIN), path), path)
 
     def save(self, path: Path) -> None:
-        text = dump_json({"version": FORMAT.version, **self.model_dump()}, indent=2) + "\n"
-        replace_file(path, lambda fd: write_all(fd, text.encode()))
+        save_json(path, FORMAT, self.model_dump(), indent=2)
 
     def networks_from(self, genesis: Genesis) -> list[Genesis]:
         """Returns this network and those that its members changed it into, up to the network of the certificate.
@@ -157,7 +155,7 @@ class Certificate(Settings):
             except (WireError, ConfigError) as error:
                 raise NotCertified(
                     f"network {network_name(network)} did not decide its change",
-                    remedy=f"{_AGAIN}",
+                    remedy=_AGAIN,
                     code="certificate.undecided-change",
                 ) from error
             networks.append(genesis)
@@ -182,7 +180,7 @@ class Certificate(Settings):
         if not claim.holds(genesis.network, genesis.training.steps, genesis.committee, keys):
             raise NotCertified(
                 f"the certificate has a false signature, or fewer than {genesis.committee.echo_quorum}",
-                remedy=f"{_AGAIN}",
+                remedy=_AGAIN,
                 code="certificate.invalid-signatures",
             )
         return genesis
@@ -281,7 +279,7 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         elif not (difference or folder_metadata.are_signed(manifest, metadata, file)):
             difference = "the metadata of its weights are not those that the members signed"
     if difference:
-        raise NotCertified(f"{model}: {difference}", remedy=f"{_AGAIN}", code="certificate.other-model")
+        raise NotCertified(f"{model}: {difference}", remedy=_AGAIN, code="certificate.other-model")
     run, accounted_for = proof.left_out, {file, beside(model), record_beside(model)}
     other_files = set() if file == model else {*model.iterdir(), folders.config_file(file)} - accounted_for
     return Verified(

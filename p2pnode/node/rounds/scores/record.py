@@ -4,7 +4,8 @@ import json
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+
+from pydantic import TypeAdapter
 
 from p2pnode.arrays.series import lowest, thinned
 from p2pnode.node.rounds.scores.claims import Score, over_all
@@ -102,17 +103,7 @@ class Record:
 
     @classmethod
     def load(cls, data: bytes) -> Record:
-        def score(values: dict[str, Any] | None) -> Score | None:
-            return None if values is None else Score(**values)
-
-        saved = json.loads(data)
-        rounds = {
-            int(step): Entry(score(entry["own"]), {name: Score(**one) for name, one in entry["sites"].items()})
-            for step, entry in saved["rounds"].items()
-        }
-        at_best = saved["at_best"] and tuple(saved["at_best"])
-        local, unpooled = score(saved["local"]), score(saved["unpooled"])
-        return cls(rounds, local, unpooled, at_best, saved["kept"], saved.get("since", 0))
+        return TypeAdapter(cls).validate_python(json.loads(data))
 
 
 def _best_rounds(rounds: Mapping[int, Entry]) -> Iterator[int | None]:

@@ -52,7 +52,7 @@ def loss(outputs, labels):
         fail("loss")
     return torch.nn.functional.cross_entropy(outputs, labels)
 def data():
-    return build("digits", None).train._tensors
+    return build("digits", None).train.tensors
 task = p2pnode.task(model, data, loss, name="digits-of-mine")
 """
 

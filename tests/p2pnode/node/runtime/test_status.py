@@ -18,6 +18,7 @@ from p2pnode.node.core import NodeCore
 from p2pnode.node.delays import FIRST_S
 from p2pnode.node.events import VectorStored
 from p2pnode.node.runtime import status
+from p2pnode.node.runtime.member_counts import MemberCounts
 from p2pnode.node.runtime.status import NodeStatus
 from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.outputs.status import NodeStateJson
@@ -65,7 +66,7 @@ class Setting:
             privacy=None,
             account={"members": [], "harm": None, "notes": [], "can_spare_one": True},
             lowered=[],
-            tally=SimpleNamespace(totals=SimpleNamespace(miscalculations=0), aggregated={}, included={}),
+            tally=SimpleNamespace(totals=SimpleNamespace(miscalculations=0), counts=MemberCounts.empty()),
             work=SimpleNamespace(missed=(), taken=0, is_ruined=False),
         )
         phases = SimpleNamespace(seconds=dict)

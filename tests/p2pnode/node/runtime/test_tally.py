@@ -117,7 +117,10 @@ def test_counts_follow_their_members_through_a_change(tmp_path):
     tally, history = tally_of(home, after, 1)
     tally.count(Slot(0), [0, 1, 2], [])
     tally.count(Slot(1), [0, 2], [2])
-    assert (tally.aggregated, tally.included) == ({"node0": 2, "node3": 2, "node1": 1}, {"node3": 2, "node1": 1})
+    assert (tally.counts.aggregated, tally.counts.included) == (
+        {"node0": 2, "node3": 2, "node1": 1},
+        {"node3": 2, "node1": 1},
+    )
     (view,) = history.snapshot()["steps"][0]["exchanges"]
     assert (view["distance"], view["absent"]) == ([1.0, None, 4.0], [1])
     assert [history.usage.report_for(peer).counted for peer in (1, 2)] == [0, 1]
@@ -130,9 +133,9 @@ def test_tally_names_the_rounds_that_it_counted_unless_an_earlier_release_began_
         for step in steps:
             tally.count(Slot(step), [0], [0])
         tally.save()
-    assert (tally.aggregated, tally.seen) == ({"node0": 4}, ((1, 3), (6, 6)))
+    assert (tally.counts.aggregated, tally.counts.seen) == ({"node0": 4}, ((1, 3), (6, 6)))
     home.tally.write_text(home.tally.read_text().replace('"seen"', '"other"'))
-    assert tally_of(home, genesis, 0)[0].seen is None
+    assert tally_of(home, genesis, 0)[0].counts.seen is None
 
 
 def test_damaged_files_cost_only_their_counts(tmp_path):
@@ -141,13 +144,13 @@ def test_damaged_files_cost_only_their_counts(tmp_path):
     for step in range(2):
         tally.count(Slot(step), [0], [0])
         tally.end_step() if step else tally.save()
-    assert tally_of(home, genesis, 1)[0].aggregated == {"node0": 2}
+    assert tally_of(home, genesis, 1)[0].counts.aggregated == {"node0": 2}
     home.recent_tally.write_bytes(home.recent_tally.read_bytes().replace(b":2", b":9"))
-    assert tally_of(home, genesis, 1)[0].aggregated == {"node0": 1}
+    assert tally_of(home, genesis, 1)[0].counts.aggregated == {"node0": 1}
     for content in (b"", b"[]", b'{"steps": 3, "network": 1}', b'{"steps": [3]}'):
         for file in (home.tally, home.recent_tally, home.history):
             file.write_bytes(content)
-        assert tally_of(home, genesis, 1, log := LogBook())[0].aggregated == {}
+        assert tally_of(home, genesis, 1, log := LogBook())[0].counts.aggregated == {}
         assert len(log.of("file unusable")) == 2
     home.tally.write_text('{"version": 99}')
     with pytest.raises(NewerFormat):

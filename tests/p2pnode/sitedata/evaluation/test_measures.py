@@ -23,10 +23,11 @@ def test_measures_equal_those_of_scikit_learn():
     logits, ill, _ = patients(300)
     tied, three = risks(logits.round()), np.random.default_rng(0).dirichlet([1, 1, 1], 300)
     assert measures.auc(tied, ill).value == pytest.approx(metrics.roc_auc_score(ill, tied[:, 1]))
-    assert measures.brier(tied, ill).value == pytest.approx(metrics.brier_score_loss(ill, tied[:, 1]))
+    assert measures.brier_scores(tied, ill).mean() == pytest.approx(metrics.brier_score_loss(ill, tied[:, 1]))
     labels = np.arange(300) % 3
     assert measures.auc(three, labels).value == pytest.approx(metrics.roc_auc_score(labels, three, multi_class="ovr"))
-    assert measures.explained(logits, ill).value == pytest.approx(metrics.r2_score(ill, logits))
+    explained = Scores.of_outputs(logits[:, None], ill, None).estimates["R²"]
+    assert explained.value == pytest.approx(metrics.r2_score(ill, logits))
     slope = linear_model.LogisticRegression(C=1e9, tol=1e-9).fit(2 * logits[:, None], ill).coef_[0, 0]
     assert measures.calibration(risks(2 * logits), ill, ("0", "1")).slope == pytest.approx(slope, rel=1e-3)
 
@@ -46,7 +47,7 @@ def test_joining_helps_with_rare_positives_although_accuracy_is_the_same():
     logits, ill, _ = patients(3000, offset=-5)
     alone, joined = (Scores.of_outputs(risks(one), ill, None) for one in (np.full(3000, -4.0), logits.clip(max=-1)))
     found = compare_scores(alone, joined)
-    assert found.overall.alone == found.overall.joined == measures.guessing(joined.outputs, ill)
+    assert found.overall.alone == found.overall.joined == joined.guessing == pytest.approx(1 - ill.mean())
     assert (found.verdict, found.measures["AUC"].alone) == ("helped", 0.5)
     assert compare_scores(joined, alone).verdict == "hurt"
     assert "--model mlp" in Models.of(alone, joined).advice("linear", "here")[0]

@@ -5,7 +5,7 @@ from itertools import product
 import numpy as np
 import pytest
 
-from p2pnode.sitedata.evaluation import measures, preference
+from p2pnode.sitedata.evaluation import preference
 from p2pnode.sitedata.evaluation.preference import BRIER, agreement, brier_scores, preferred
 
 means, each = preference.Tested, preference.Tested.of_samples
@@ -101,5 +101,5 @@ def test_liars_neither_make_nor_reverse_the_answer_of_unanimous_honest_sites(f, 
 
 def test_brier_scores_have_the_usual_mean_and_are_worst_for_nan():
     risks, labels = np.random.default_rng(0).dirichlet(np.ones(3), 9), np.arange(9) % 3
-    assert brier_scores(risks, labels).mean() == pytest.approx(measures.brier(risks, labels).value)
+    assert brier_scores(risks, labels).mean() == pytest.approx(((risks - np.eye(3)[labels]) ** 2).sum(1).mean() / 2)
     assert (brier_scores(risks * np.nan, labels) == 1).all()

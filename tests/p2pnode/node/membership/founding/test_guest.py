@@ -20,7 +20,8 @@ from p2pnode.node.membership.founding import host, messages
 from p2pnode.node.membership.founding.guest import Guest, NoAnswer
 from p2pnode.node.membership.founding.messages import Reply
 from p2pnode.node.membership.founding.roll import Memory, Roll
-from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, file_digest
+from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms
+from p2pnode.storage.homes.kept_models import file_digest
 from tests.loopback import PATIENCE_S, found_network
 from tests.raising import raises
 

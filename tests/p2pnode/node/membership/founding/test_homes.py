@@ -8,7 +8,7 @@ import pytest
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
-from p2pnode.node.membership.founding.homes import Applicant
+from p2pnode.node.membership.founding.homes import Applicant, configure
 from tests.loopback import found_network
 from tests.raising import raises
 
@@ -28,7 +28,7 @@ def test_home_that_has_not_begun_its_run_follows_it_from_its_own_genesis(tmp_pat
 
 def test_edit_replaces_whole_values_and_keeps_all_other_text(tmp_path):
     _, (home,) = found_network(tmp_path, 1)
-    applicant, head = Applicant(home, "node0", pytest.fail), '# mine\n\nname = "node0"\nlisten = "127.0.0.1:7000"\n'
+    head = '# mine\n\nname = "node0"\nlisten = "127.0.0.1:7000"\n'
     entries = {
         "script": '"script" = [\n  "python", # ]\n\n  "train.py",\n]\n',
         "script_dir": "script_dir = '''\n/a\n\ndata_dir = 1\n'''\n",
@@ -36,11 +36,11 @@ def test_edit_replaces_whole_values_and_keeps_all_other_text(tmp_path):
     }
     for order in itertools.permutations(entries):
         home.config.write_text(head + "".join(map(entries.get, order)))
-        applicant.configure({order[1]: None, "threads": 2})
+        configure(home, {order[1]: None, "threads": 2})
         assert home.config.read_text() == f"{head}{entries[order[0]]}{entries[order[2]]}threads = 2\n"
     home.config.write_text(broken := head + "script = [\n")
     with pytest.raises(ConfigError, match=r"node\.toml"):
-        applicant.configure({"script": None})
+        configure(home, {"script": None})
     assert home.config.read_bytes() == broken.encode()
 
 
