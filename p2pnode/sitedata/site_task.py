@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.outputs.comparison import ModelKind
 from p2pnode.sitedata.evaluation.baseline import optimizer_steps, score, shortened, train_alone
 from p2pnode.sitedata.evaluation.comparison import Comparison, Scores, compare_scores
 from p2pnode.sitedata.evaluation.measures import Calibration
@@ -17,6 +18,9 @@ from p2pnode.sitedata.site import SiteData
 from p2pnode.training.extra_round import ExtraRound
 from p2pnode.training.parameters.flat_model import copied
 from p2pnode.training.tasks.task import Task
+
+type Scorer = Callable[[ModelKind, nn.Module], Scores]
+"""Scores a model on the site's test data, which are scaled for that model during the call."""
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -77,15 +81,9 @@ class SiteTask(Task):
         return self.site.genesis
 
     def compare(
-        self,
-        joined: nn.Module,
-        config: NodeConfig,
-        stopped: Callable[[], bool],
-        keep: Callable[[nn.Module], None] = lambda _: None,
+        self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool], scored: Scorer
     ) -> Comparison | None:
         """Train alone, and compare; None if that is not wanted, or was stopped.
-
-        `keep` gets the model that was trained alone, while the site's data are scaled for it.
 
         Raises:
             TrainingError, ConfigError: if a model diverged.
@@ -97,9 +95,8 @@ class SiteTask(Task):
             alone = train_alone(replace(self, factory=lambda: copied(untrained)), self.rows, genesis, config, stopped)
             if stopped():
                 return None
-            keep(alone)
-            scores = self.score(alone)
-        return compare_scores(scores, self.score(joined), self.classes)
+            scores = scored("alone", alone)
+        return compare_scores(scores, scored("joint", joined), self.classes)
 
     def calibration(self, joined: nn.Module) -> tuple[Calibration | None, list[str]]:
         """Returns the final model's calibration on the site's test data, and advice on it. Only a table has one."""

@@ -24,6 +24,11 @@ def load_json[Record: Settings](
 
 
 def save_json(path: Path, form: Format, content: Mapping[str, object], indent: int | None = None) -> None:
-    """Writes the content after the format's version, atomically and durably."""
-    text = dump_json({"version": form.version, **content}, indent=indent) + "\n"
+    """Writes the content after the format's version."""
+    write_json(path, {"version": form.version, **content}, indent)
+
+
+def write_json(path: Path, content: Mapping[str, object], indent: int | None = None) -> None:
+    """Writes the content atomically and durably."""
+    text = dump_json(content, indent=indent) + "\n"
     replace_file(path, lambda fd: write_all(fd, text.encode()))

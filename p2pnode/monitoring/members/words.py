@@ -45,7 +45,7 @@ def account_in(document: Mapping[str, Any]) -> AccountJson:
 
     A site that the joint model does not suit has a verdict which says so, and is not also told that it stands out.
     """
-    is_told = any(one["kind"] in OWN_VERDICTS for one in document.get("verdicts") or ())
+    is_told = any(one["kind"] in (*OWN_VERDICTS, "worse than local") for one in document.get("verdicts") or ())
     cleared: dict[object, Any] = {document.get("name"): {"stands_out": [], "observation": None}} if is_told else {}
     stored = document.get("account") or {"members": [], "notes": []}
     return {

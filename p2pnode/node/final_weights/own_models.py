@@ -3,7 +3,7 @@
 Nothing here leaves the site. `p2pnode.sitedata.evaluation.choice` has the rule.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -16,6 +16,7 @@ from p2pnode.findings import Finding
 from p2pnode.monitoring.log import Log, code_of
 from p2pnode.monitoring.members.words import account_in, findings_of
 from p2pnode.node.final_weights.own_runs import OWN, next_step, own_file
+from p2pnode.node.final_weights.records import drop_verdicts
 from p2pnode.node.final_weights.saving import file_content, run_metadata
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
@@ -27,8 +28,7 @@ from p2pnode.sitedata.site import data_metadata
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.storage.homes.kept_models import file_digest
 from p2pnode.storage.homes.run_files import about
-from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.json_text import dump_json
+from p2pnode.storage.json_records import write_json
 from p2pnode.training.parameters import weights
 
 CHEAP_NUMBERS = 2**25
@@ -58,9 +58,15 @@ def tested_by_script(joint: Score, other: Score) -> tuple[Tested, Tested]:
     return first, second
 
 
-def _verdict(home: Home, ahead: ModelKind | None, choice: ChoiceJson) -> ModelVerdict | None:
-    """Returns the warning that the joint model is clearly worse at this site than the own one that is `ahead`."""
-    if ahead is None:
+def _verdict(
+    home: Home, models: Mapping[ModelKind, Candidate], choice: ChoiceJson, told: Collection[str]
+) -> ModelVerdict | None:
+    """Returns the warning that the joint model is clearly worse at this site than an own one.
+
+    Args:
+        told: the kinds of the result's other verdicts. One of them may already say that the model does not suit.
+    """
+    if (ahead := lag(models)) is None or (ahead == "tuned" and "worse than local" in told):
         return None
     found = f"{choice['summary'].removesuffix('.')}. Remedy: {next_step(home, choice)}"
     if ahead == "alone":
@@ -71,7 +77,7 @@ def _verdict(home: Home, ahead: ModelKind | None, choice: ChoiceJson) -> ModelVe
 def with_own_models(result: Result, models: Mapping[ModelKind, Candidate], home: Home, log: Log) -> Result:
     """Returns the result with the choice among these models, and tells the site's owner."""
     choice = choose(models)
-    verdict = _verdict(home, lag(models), choice)
+    verdict = _verdict(home, models, choice, [one.kind for one in result.verdicts])
     if result.privacy is None:  # These figures have no noise.
         if verdict is None:
             log.info("choice", advice=f"{choice['summary']} {next_step(home, choice)}")
@@ -87,13 +93,10 @@ def add_to_result(home: Home, kind: ModelKind, joint: Tested, own: Candidate) ->
     models = {name: one for name, one in earlier.items() if one.tested.measure == joint.measure}
     models |= {"joint": Candidate(joint), kind: own}
     result["choice"] = choose(models)
-    codes = [code_of("verdict", one) for one in OWN_VERDICTS]
     standing_out = findings_of(account_in(result), result["name"], finished=True).get(result["name"])
-    result["verdicts"] = [one for one in result.get("verdicts", ()) if one["kind"] not in OWN_VERDICTS]
-    result["findings"] = [one for one in result.get("findings", ()) if one["code"] not in codes]
-    if (verdict := _verdict(home, lag(models), result["choice"])) is not None:
+    told = drop_verdicts(result, OWN_VERDICTS)
+    if (verdict := _verdict(home, models, result["choice"], told)) is not None:
         result["findings"] = [one for one in result["findings"] if not standing_out or one != standing_out.as_json()]
         result["verdicts"].append({"kind": verdict.kind, "text": verdict.text})
         result["findings"].append(Finding.of(code_of("verdict", verdict.kind), "note", verdict.text).as_json())
-    text = dump_json(result, indent=2) + "\n"
-    replace_file(home.result, lambda fd: write_all(fd, text.encode()))
+    write_json(home.result, result, indent=2)

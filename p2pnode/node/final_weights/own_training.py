@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from functools import partial
 
 from torch import nn
 
@@ -12,7 +13,7 @@ from p2pnode.node.final_weights.own_models import CHEAP_NUMBERS, save_own
 from p2pnode.outputs.comparison import ModelKind
 from p2pnode.sitedata.evaluation.baseline import optimizer_steps, score
 from p2pnode.sitedata.evaluation.choice import Candidate
-from p2pnode.sitedata.evaluation.comparison import Comparison
+from p2pnode.sitedata.evaluation.comparison import Comparison, Scores
 from p2pnode.sitedata.evaluation.preference import Tested
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training.trainer import Trainer
@@ -32,9 +33,7 @@ class OwnTraining:
     def compare(self) -> Comparison | None:
         """Trains alone, and returns the comparison with the joint model; see `SiteTask.compare`."""
         steps = None if self._task.site.genesis.training.newton else optimizer_steps(self._task.genesis_at_home)
-        return self._task.compare(
-            self._trainer.module, self._config, self._stopped, lambda alone: self._keep("alone", alone, steps)
-        )
+        return self._task.compare(self._trainer.module, self._config, self._stopped, partial(self._keep, steps=steps))
 
     def candidates(self, log: Log) -> dict[ModelKind, Candidate]:
         """Tunes the joint model, and returns all models. The result is empty if the site has none of its own.
@@ -45,7 +44,8 @@ class OwnTraining:
             return {}
         try:
             with user_code_errors():
-                self._models["joint"] = Candidate(self._tested(self._trainer.module))
+                if "joint" not in self._models:
+                    self._keep("joint", self._trainer.module, None)
                 self._keep("tuned", *self._task.tuned(self._trainer.module, self._config, self._stopped))
         except Exception as error:  # The model may not be copyable, and the device or the disk may be full.
             log.info("no tuned model", reason=describe_error(error))
@@ -59,16 +59,15 @@ class OwnTraining:
         is_small = sum(one.numel() for one in nn.Module.parameters(self._trainer.module)) <= CHEAP_NUMBERS
         return self._compares or (is_small and genesis.training.privacy is None)
 
-    def _keep(self, kind: ModelKind, module: nn.Module, steps: int | None) -> None:
-        site, tested = self._task.site, self._tested(module)
-        # A training that was cut short must not replace the file that an earlier result names.
-        if not self._stopped() and (math.isfinite(tested.value) or kind == "alone"):
-            self._models[kind] = Candidate(tested, steps, save_own(site.home, site.genesis, kind, module, site.scaler))
-
-    def _tested(self, module: nn.Module) -> Tested:
-        task = self._task
+    def _keep(self, kind: ModelKind, module: nn.Module, steps: int | None) -> Scores:
+        """Makes the model a candidate, saves it if it is the site's own, and returns its scores."""
+        task, site, limit = self._task, self._task.site, None if self._compares else _CHEAP_SAMPLES
         with self._trainer.evaluating() as batch:
-            if task.is_table:
-                return Tested.of_scores(task.score(module))
-            limit = None if self._compares else _CHEAP_SAMPLES
-            return Tested.of_scores(score(module, task, batch, self._stopped, limit))
+            scores = task.score(module) if task.is_table else score(module, task, batch, self._stopped, limit)
+        tested = Tested.of_scores(scores)
+        if kind == "joint":
+            self._models[kind] = Candidate(tested)
+        # A training that was cut short must not replace the file that an earlier result names.
+        elif not self._stopped() and (math.isfinite(tested.value) or kind == "alone"):
+            self._models[kind] = Candidate(tested, steps, save_own(site.home, site.genesis, kind, module, site.scaler))
+        return scores

@@ -13,6 +13,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.findings import Finding
 from p2pnode.node.final_weights.preferred_words import verdict
+from p2pnode.node.final_weights.records import drop_verdicts
 from p2pnode.outputs.preferred import VERDICT, VERDICT_CODE, PreferredJson
 from p2pnode.outputs.result import as_result
 from p2pnode.outputs.scores import ScoreJson
@@ -21,8 +22,7 @@ from p2pnode.sitedata.evaluation.sample_scores import SampleScores, load_scores
 from p2pnode.storage.homes.run_files import about, genesis_in
 from p2pnode.storage.homes.run_sets import RunSet, is_due
 from p2pnode.storage.homes.runs import Run, Runs
-from p2pnode.system.files import replace_file, write_all
-from p2pnode.system.json_text import dump_json
+from p2pnode.storage.json_records import write_json
 
 
 @dataclass(frozen=True)
@@ -92,15 +92,14 @@ def record_preferred(home: Home) -> Finding | None:
     if found is None and "preferred" not in stored:
         return None
     result = {key: value for key, value in stored.items() if key != "preferred"}
-    result["verdicts"] = [one for one in stored.get("verdicts", ()) if one["kind"] != VERDICT]
-    result["findings"] = [one for one in stored.get("findings", ()) if one["code"] != VERDICT_CODE]
+    drop_verdicts(result, [VERDICT])
     finding = None
     if found is not None:
         finding = Finding.of(VERDICT_CODE, "note", text := verdict(found, stored["name"]))
         result["verdicts"].insert(0, {"kind": VERDICT, "text": text})
         result["findings"].insert(0, finding.as_json())
         result = {"preferred": found, **result}
-    replace_file(home.result, lambda fd: write_all(fd, (dump_json(result, indent=2) + "\n").encode()))
+    write_json(home.result, result, indent=2)
     return finding
 
 

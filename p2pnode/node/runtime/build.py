@@ -39,7 +39,6 @@ from p2pnode.node.runtime.startup.member import AdmittedMember, admit_member, op
 from p2pnode.node.runtime.startup.preparation import (
     Prepared,
     Script,
-    TaskSource,
     TaskTransform,
     choose_threads,
     prepare_learner,
@@ -137,8 +136,7 @@ def build_node(
     stores, stopped = open_stores(member), asyncio.Event()
     worker_thread = ThreadPoolExecutor(1, thread_name_prefix="worker")
     try:
-        source = script or TaskSource(task, prepare)
-        prepared = prepare_learner(member, source, stores.used_steps, worker_thread, stopped.is_set)
+        prepared = prepare_learner(member, script or task, prepare, stores.used_steps, worker_thread, stopped.is_set)
         length = member.genesis.resolved_recipe.vector_length(prepared.learner.length)
     except BaseException:
         stores.signer.close()

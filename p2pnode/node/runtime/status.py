@@ -57,8 +57,9 @@ from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
 from p2pnode.sitedata.site import Counts
 from p2pnode.storage.homes.model_record import note_final_score
-from p2pnode.system.files import exists, replace_file, write_all
-from p2pnode.system.json_text import dump_json, finite
+from p2pnode.storage.json_records import write_json
+from p2pnode.system.files import exists
+from p2pnode.system.json_text import finite
 from p2pnode.system.memory import peak_bytes
 from p2pnode.system.network_name import network_name
 from p2pnode.training.evaluation.scoring import Evaluation
@@ -139,8 +140,7 @@ class Result:
 
     def save(self, home: Home) -> None:
         """Write `result.json` durably."""
-        text = dump_json(self.as_json(), indent=2) + "\n"
-        replace_file(home.result, lambda fd: write_all(fd, text.encode()))
+        write_json(home.result, self.as_json(), indent=2)
 
     def record(self, home: Home, genesis: Genesis, *, removed: bool) -> RunRecord:
         """Save this result as the end of the run of this genesis, and return the run's record."""

@@ -32,8 +32,8 @@ from p2pnode.monitoring.members.figures import Figures
 from p2pnode.monitoring.usage import PeerUsage
 from p2pnode.node.runtime.member_counts import MemberCounts
 from p2pnode.protocols.header import PeerId, Slot
-from p2pnode.system.files import exists, replace_file, write_all
-from p2pnode.system.json_text import dump_json
+from p2pnode.storage.json_records import write_json
+from p2pnode.system.files import exists, write_all
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes, read_json
 
 _HISTORY_EVERY_S = 30.0
@@ -186,13 +186,13 @@ class RunCounts:
         usage = {self._names[peer]: one for peer, one in self._history.usage.state().items()}
         figures = self._history.members.state()
         saved = self._saved().model_copy(update={"usage": usage, "figures": figures, "tie": self.tie})
-        _write(self._home.tally, {"version": TALLY.version, **saved.model_dump()})
+        write_json(self._home.tally, {"version": TALLY.version, **saved.model_dump()})
         if stops:
             with suppress(OSError):
                 self._home.recent_tally.unlink()
         elif time.monotonic() - self._history_at >= _HISTORY_EVERY_S:
             self._history_at = time.monotonic()
-            _write(self._home.history, {**self._history.snapshot(), **self._history.insight(), "evidence": []})
+            write_json(self._home.history, {**self._history.snapshot(), **self._history.insight(), "evidence": []})
 
     def _saved(self) -> _Saved:
         """It runs in every step, and names every field, because pydantic takes long to make a default."""
@@ -261,8 +261,3 @@ def _read_recent(path: Path) -> _Saved | None:
 
 def _checksum(body: bytes) -> bytes:
     return blake3.blake3(body).hexdigest().encode()
-
-
-def _write(path: Path, content: Mapping[str, object]) -> None:
-    text = dump_json(content) + "\n"
-    replace_file(path, lambda fd: write_all(fd, text.encode()))

@@ -4,21 +4,21 @@ With f ≥ 1, no site counts by all its rows, so the common model can be far too
 The members have not signed the site's intercept, so it stays outside the model's file.
 """
 
-import json
 from dataclasses import replace
 from pathlib import Path
 
 import blake3
 import numpy as np
 
-from p2pnode.config.settings import Settings, check
+from p2pnode.config.settings import Settings
 from p2pnode.errors import disk_errors
 from p2pnode.legacy.formats import Format
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.rows import target_of
-from p2pnode.system.files import exists, following_umask, replace_file, write_all
-from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
+from p2pnode.storage.json_records import load_json, save_json
+from p2pnode.system.files import exists, following_umask
+from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX
 
 INTERCEPT = Format("intercept")
 
@@ -39,8 +39,7 @@ class OwnIntercept(Settings):
         return self.model == digest_of(model) and len(self.shift) == len(model.layers[-1][1])
 
     def save(self, path: Path) -> None:
-        text = json.dumps({"version": INTERCEPT.version, **self.model_dump()}) + "\n"
-        replace_file(path, lambda fd: write_all(fd, text.encode()))
+        save_json(path, INTERCEPT, self.model_dump())
 
 
 def digest_of(model: TableModel) -> str:
@@ -84,11 +83,8 @@ def read(path: Path, model: TableModel) -> OwnIntercept | None:
     Raises:
         ConfigError: if the file is damaged.
     """
-    if not exists(path):
-        return None
-    values = read_json(path, RECORD_FILE_BYTES_MAX, "make it readable", "delete it")
-    found = check(OwnIntercept, INTERCEPT.content(values, path), path, "delete it")
-    return found if found.fits(model) else None
+    found = load_json(OwnIntercept, INTERCEPT, path, "delete it", RECORD_FILE_BYTES_MAX)
+    return found if found is not None and found.fits(model) else None
 
 
 def copy(source: Path, export: Path) -> Path | None:

@@ -22,7 +22,7 @@ from p2pnode.sitedata.evaluation.baseline import train_alone
 from p2pnode.sitedata.evaluation.comparison import Coefficient, Comparison, Models, Scores, compare_scores
 from p2pnode.sitedata.privacy_record import protected_group, read_privacy
 from p2pnode.sitedata.site import Counts, SiteData, scale
-from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.sitedata.site_task import Scorer, SiteTask
 from p2pnode.sitedata.spot_check import scored_rows
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import own_intercept, schedule
@@ -238,16 +238,12 @@ class TableTask(SiteTask):
         return schedule.for_other_model(genesis, self.schema) if genesis.training.newton else genesis
 
     def compare(
-        self,
-        joined: nn.Module,
-        config: NodeConfig,
-        stopped: Callable[[], bool],
-        keep: Callable[[nn.Module], None] = lambda _: None,
+        self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool], scored: Scorer
     ) -> Comparison | None:
         """As `SiteTask.compare`, with all that a table's model can tell."""
         if self.untrained is None:
             return None
-        scores = self.score(joined)
+        scores = scored("joint", joined)
         if self.schema.loss == "cox" and np.isnan(scores.values).any():
             raise ConfigError(
                 "no test row has an event before another one ends, so there is no C-index",
@@ -262,8 +258,7 @@ class TableTask(SiteTask):
                 other = None
             if stopped():
                 return None
-            keep(module)
-            alone = self.score(module)
+            alone = scored("alone", module)
         comparison = compare_scores(alone, scores, self.classes)
         calibration, doubts = self.calibration(joined)
         # The other kind must beat both: a site's own model may be better only because it is the site's own.

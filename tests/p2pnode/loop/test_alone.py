@@ -75,7 +75,7 @@ def test_site_that_contradicts_its_peers_is_told_so_and_wins_its_model_back(tmp_
     results(started(train, home.path, flipped=home is homes[0]) for home in homes)
     home, joint = homes[0], homes[0].model.read_bytes()
     assert [stored(one)["choice"]["take"] for one in homes] == ["tuned", "joint", "joint"]
-    assert "better at home" in [one["kind"] for one in stored(home)["verdicts"]]
+    assert len({"better at home", "worse than local"} & {one["kind"] for one in stored(home)["verdicts"]}) == 1
 
     for kind in ("tuned", "alone"):
         with own_run(home, kind), pytest.raises(SystemExit, match="0"):

@@ -45,19 +45,6 @@ type TaskTransform = Callable[[Task], Task]
 
 
 @dataclass(frozen=True, slots=True)
-class TaskSource:
-    """Tells the built-in trainer what to train.
-
-    Args:
-        task: the owner's own task, or what builds it; None leaves it to the home and the registry.
-        prepare: changes that task, as an attacker does; None leaves it as it is.
-    """
-
-    task: Task | Callable[[], Task] | None
-    prepare: TaskTransform | None
-
-
-@dataclass(frozen=True, slots=True)
 class Script:
     """The parts that the user's own training loop brings, in place of a task.
 
@@ -109,7 +96,8 @@ def choose_threads(member: AdmittedMember, *, of_a_script: bool) -> None:
 
 def prepare_learner(
     member: AdmittedMember,
-    source: TaskSource | Script,
+    source: Script | Task | Callable[[], Task] | None,
+    prepare: TaskTransform | None,
     used_steps: dict[bytes, int],
     worker_thread: ThreadPoolExecutor,
     stopped: Callable[[], bool],
@@ -117,6 +105,8 @@ def prepare_learner(
     """Builds the learner and checks its data. The log names each stage that takes long.
 
     Args:
+        source: the owner's script or task, or what builds that task; None leaves it to the home and the registry.
+        prepare: changes the task, as an attacker does.
         used_steps: as in `Stores`. A private run has spent the budget of these steps.
         worker_thread: runs the user's code, now and later, because some databases serve one thread only.
         stopped: returns whether the run is to end.
@@ -136,7 +126,7 @@ def prepare_learner(
     def build() -> Prepared:
         if isinstance(source, Script):
             return _of_script(member, source)
-        return _of_task(member, source, private, stopped, stages.append)
+        return _of_task(member, source, prepare, private, stopped, stages.append)
 
     def remind(seconds: int) -> None:
         place = whereabouts(builder)
@@ -164,7 +154,8 @@ def _of_script(member: AdmittedMember, script: Script) -> Prepared:
 
 def _of_task(
     member: AdmittedMember,
-    source: TaskSource,
+    task: Task | Callable[[], Task] | None,
+    prepare: TaskTransform | None,
     private: Callable[[int, int], PrivateSums | None] | None,
     stopped: Callable[[], bool],
     begins: Callable[[str], None],
@@ -172,14 +163,14 @@ def _of_task(
     """Builds the trainer of a task, and rehearses a step. `begins` is told of each stage, as they may take minutes."""
     home, genesis, config, me, log = member.home, member.genesis, member.config, member.me, member.log
     stay_on(resolve_devices(config.device)[0])  # the user's code may name "cuda" before there is a trainer
-    given = source.task() if callable(source.task) else source.task
+    given = task() if callable(task) else task
     require_read(genesis.training.setting)
     begins("builds its model and data")
     # A restart writes the result anew, so it repeats a comparison that `run --compare` has asked for.
     compares = True if config.compare is None and exists(home.alone) else config.compare
     own = site_task(home, genesis, config, given, me).comparing(compares if genesis.left_out is None else False)
-    if source.prepare is not None:
-        changed = source.prepare(own)
+    if prepare is not None:
+        changed = prepare(own)
         own = changed if isinstance(changed, SiteTask) else SiteTask.of(changed, own.site, own.rows, own.classes)
     warnings = Notices()
     warnings.send_to(lambda text: log.warning("not as set up", reason=text))  # once each, also after a second attempt

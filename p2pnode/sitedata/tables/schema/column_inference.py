@@ -131,10 +131,7 @@ class ColumnInference:
                 follow_up.refuse_intervals(survey, time, times, self._patients)
         for column, cells in self._features:
             survey = self._surveys[name_key(column.name)]
-            doubt = follow_up.same_within_sites(survey, cells) or follow_up.other_time(
-                survey, column, cells, time, times
-            )
-            self.notes += filter(None, [doubt])
+            self.notes += filter(None, [follow_up.other_time(survey, column, cells, time, times)])
 
     def suggest_outcome(self) -> None:
         """Adds a note if the tables look like survival data or counts, for which the user has chosen no Cox or Poisson

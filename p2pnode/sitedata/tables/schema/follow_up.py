@@ -128,17 +128,3 @@ def other_time(survey: Survey, column: Column, cells: Numbers, time: Column, tim
         f"it is not known at the start, add --ignore {quoted_name(column.name)}, and also ignore the column of its "
         "event. If it is the time of entry, give the time since entry as --time"
     )
-
-
-def same_within_sites(survey: Survey, cells: Numbers) -> str | None:
-    """Returns a warning if a feature is constant within each site's table but differs between sites, and else None.
-
-    A Cox model compares patients only within a site, so it cannot learn the effect of such a feature.
-    """
-    sites = survey.sites
-    if len(np.unique(cells)) < 2 or any(len(np.unique(cells[sites == site])) > 1 for site in range(len(survey.files))):
-        return None
-    return (
-        f"column {survey.name!r} has one value in each table. A Cox model compares patients only within a site, so the "
-        f"hazard ratio stays 1 whatever the true effect is. Add --ignore {quoted_name(survey.name)}"
-    )

@@ -89,7 +89,9 @@ def test_training_alone_begins_with_the_same_model(exported, init):
     task = task_of(home).comparing(None)
     alone = task.trained([task], NodeConfig.load(home.config), lambda: False)
     np.testing.assert_allclose(task.score(alone).outputs, task.score(task.model(0)).outputs, rtol=1e-4)
-    assert task.compare(alone, NodeConfig.load(home.config), lambda: False).models is None
+    assert (
+        task.compare(alone, NodeConfig.load(home.config), lambda: False, lambda _, one: task.score(one)).models is None
+    )
 
 
 def test_consent_names_the_model_and_no_statistics_of_this_site(exported, init, call):

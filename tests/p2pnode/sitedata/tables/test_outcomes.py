@@ -118,7 +118,8 @@ def test_sites_and_testnet_compare_by_the_outcomes_own_measure(init, table, opti
         comparison = OwnTraining(task, trainer, config, lambda: False).compare()
     backwards = task.model(0)
     backwards.load_state_dict({name: -value for name, value in trainer.module.state_dict().items()})
-    assert (comparison.measure, task.compare(backwards, config, lambda: False).verdict) == (measure, "hurt")
+    reversed_ = task.compare(backwards, config, lambda: False, lambda _, model: task.score(model))
+    assert (comparison.measure, reversed_.verdict) == (measure, "hurt")
     _, everyone = on_all_rows(tasks, [one.module for one in trainers], config, lambda: False)
     at_sites = sorted(task.score(trainer.module).values.mean() for task in tasks)
     assert at_sites[0] < everyone["joined"] < at_sites[1]
@@ -133,7 +134,7 @@ def test_site_without_an_event_trains_and_is_told_why_it_has_no_c_index(init):
     shared = [TrainerExaminer(trainer, 20, lambda: False).score(2) for trainer in trainers]
     assert [(score.samples, list(score.metrics)) for score in shared] == [(20, ["C-index"]), (20, [])]
     with raises("table.no-comparable-pairs"):
-        tasks[1].compare(trainers[1].module, NodeConfig.load(homes[1].config), lambda: False)
+        OwnTraining(tasks[1], trainers[1], NodeConfig.load(homes[1].config), lambda: False).compare()
 
 
 def test_first_table_says_that_the_mean_of_a_status_is_the_share_of_events(init):

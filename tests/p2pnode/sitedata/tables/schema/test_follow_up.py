@@ -102,10 +102,6 @@ def test_name_reveals_a_time_of_entry_in_a_small_table(name, is_entry):
     assert may_be_entry(name, np.arange(20.0), np.arange(20.0) + 100, 5) == is_entry
 
 
-def test_column_that_differs_only_between_sites_is_pointed_out(notes):
-    assert "'teaching' has one value in each" in notes(survival(0).assign(teaching=0), survival(1).assign(teaching=1))
-
-
 def test_code_that_may_mean_unknown_is_pointed_out_but_a_second_cause_is_not(notes):
     table = survival()
     table.loc[:9, "died"] = 9
