@@ -198,7 +198,7 @@ def test_node_asks_for_relays_only_when_no_further_links_open(tmp_path, monkeypa
 
     monkeypatch.setattr(mesh, "asyncio", SimpleNamespace(sleep=open_a_link))
     monkeypatch.setattr(own, "_ask_for_relay", asked.append)
-    monkeypatch.setattr(own, "_spawn", lambda _: None)
+    monkeypatch.setattr(own, "spawn", lambda _: None)
     with pytest.raises(TimeoutError):
         asyncio.run(own._seek_relays())
     assert looks == [0, 0, 0, 0, 3, 3]
