@@ -51,6 +51,11 @@ def warnings_in(caplog):
     return [record.getMessage() for record in caplog.records if record.name == "p2pnode"]
 
 
+def notices_in(caplog):
+    """Returns the warnings without the verdicts on the model, which these short runs train badly on any device."""
+    return [each for each in warnings_in(caplog) if "[verdict." not in each]
+
+
 @pytest.mark.parametrize("optimiser", [None, adamw])
 @pytest.mark.parametrize("settings", [{}, {"clip": 0.1}, {"proximal": 0.1}, {"clip_samples": 0.5}, {"balance": True}])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -161,7 +166,7 @@ def test_model_trains_on_the_gpu_on_which_the_user_has_put_it(second_gpu, counte
         model.to(second_gpu).register_forward_hook(lambda _, __, output: used.add(output.device))
         assert p2pnode.fit(model, (X, Y), cross_entropy, home.path, test=(X, Y)).finished
         assert vector(model).isfinite().all()
-    assert (used, counters.peak[0], warnings_in(caplog)) == ({second_gpu}, first, [])
+    assert (used, counters.peak[0], notices_in(caplog)) == ({second_gpu}, first, [])
 
 
 @everywhere
@@ -174,7 +179,7 @@ def test_code_for_the_cpu_trains_there_and_says_so_unless_the_gpu_was_asked_for(
         return vector(p2pnode.fit(copy.deepcopy(model), (X, Y), loss, homes[name].path, test=(X, Y)).model)
 
     assert torch.equal(fitted("auto"), fitted("cpu"))
-    [warning] = warnings_in(caplog)
+    [warning] = notices_in(caplog)
     assert warning.startswith(f"device: it trains on the CPU, because it fails on {gpu}")
     with pytest.raises(RuntimeError, match="mixes"):
         fitted(gpu.type)
@@ -189,7 +194,7 @@ def test_code_whose_backward_pass_needs_the_cpu_trains_and_is_evaluated_there(gp
     [home] = homes_for(model := net(), tmp_path, rounds=1)
     set_device(home, "auto")
     assert p2pnode.fit(model, (X, Y), loss, home.path, test=(X, Y)).finished
-    assert [f"fails on {gpu}" in each for each in warnings_in(caplog)] == [True]
+    assert [f"fails on {gpu}" in each for each in notices_in(caplog)] == [True]
     weighted = partial(cross_entropy, weight=torch.ones(2))
     assert not tried_out("auto", partial(trainer_on, loss=weighted)).on_gpu
     assert tried_out("auto", trainer_on).on_gpu
@@ -259,7 +264,8 @@ def test_users_tensors_and_default_device_may_be_anywhere(gpu, tmp_path, caplog,
         torch.set_default_device(kind if default else None)
         fitted = p2pnode.fit(model.to(place), data, cross_entropy, home.path, test=(X.to(place), Y), **options)
         torch.set_default_device(None)
-        return model[3].weight.detach().cpu(), fitted.accuracy, fitted.loss, warnings_in(caplog)
+        warnings = [each.replace(str(home.path), "HOME") for each in warnings_in(caplog)]
+        return model[3].weight.detach().cpu(), fitted.accuracy, fitted.loss, warnings
 
     *on_gpu, warnings = run(gpu.type)
     *on_cpu, expected = run("cpu")

@@ -21,7 +21,7 @@ SEEDS = (*range(10, 22), 74)
 FAULTS = {
     "missing .cpu()": (ValidationDetector._is_replaced, ".cpu()", "", "crash: RuntimeError: .* device"),
     "missing wait for a stream": (LiveModel.settle, "wait_for(", "list(", "race between streams"),
-    "index on the wrong device": (LoopData.__init__, ', device="cpu"', "", "crash: RuntimeError: .*ind.* device"),
+    "index on the wrong device": (LoopData.__init__, 'r), device="cpu"', "r)", "crash: RuntimeError: .*ind.* device"),
 }
 """Each has a function, a text in its source, the replacement for that text, and the verdict."""
 
