@@ -23,7 +23,10 @@ USER = 1000
 SWITCH = "192.168.1.1"
 
 IN_MEMORY_FROM_BYTES = 15 * 2**30
-"""A disk needs minutes to link or delete the images' many files. On a machine this large, they take 9 GB of memory."""
+"""A disk needs minutes to link or delete the images' many files. On a machine this large, they take 9 GB of memory.
+
+That holds for torch's CPU build. The images with its CUDA build would fill the memory, so they stay on the disk.
+"""
 
 BUILD_S = 1800.0
 
@@ -130,11 +133,13 @@ def lan(addresses, packages, with_gpu):
     """
     with ExitStack() as stack:
         root = Path(stack.enter_context(TemporaryDirectory(dir="/var/tmp")))  # A socket's path must be short.
-        if os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") > IN_MEMORY_FROM_BYTES:
+        indexes = Path(stack.enter_context(TemporaryDirectory(dir="/var/tmp")))
+        _download_indexes(indexes, packages)
+        is_small = not any(indexes.glob("others/nvidia-*"))
+        if is_small and os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") > IN_MEMORY_FROM_BYTES:
             run_tool(["mount", "-t", "tmpfs", "-o", "size=90%,nr_inodes=0", "engines", str(root)])
             stack.callback(run_tool, ["umount", "--lazy", str(root)])
         root.chmod(0o755)
-        _download_indexes(root / "indexes", packages)
         typed = ExitStack()
         machines = {
             name: DockerMachine(name, address, root, typed, has_gpu=name == with_gpu)
@@ -145,7 +150,7 @@ def lan(addresses, packages, with_gpu):
         stack.enter_context(typed)
         first.boot()
 
-        serve = [sys.executable, "-m", "http.server", "80", f"--bind={SWITCH}", f"--directory={root / 'indexes'}"]
+        serve = [sys.executable, "-m", "http.server", "80", f"--bind={SWITCH}", f"--directory={indexes}"]
         command = [ROOT / ".ci/engines", "switch", *serve]
         server = stack.enter_context(subprocess.Popen(command, env=first.environment, stderr=subprocess.DEVNULL))
         stack.callback(server.kill)
