@@ -4,6 +4,7 @@ The model, data and loss are used unchanged. Training starts from the weights in
 """
 
 import asyncio
+import gc
 import logging
 import os
 import threading
@@ -224,8 +225,6 @@ async def _fit(
         has_trained = False
         try:
             while True:
-                if signals is not None:
-                    signals.watch(None)
                 with user_code_errors(), _handed_over(plain):
                     node = build_node(home, log, ask=ask, task=task, on_step=on_step, placed=placed, compare=compares)
                 genesis = load_genesis(home, config)  # now: the owner may copy the next one while the node runs
@@ -247,6 +246,10 @@ async def _fit(
                     break
                 workers.close()
                 unflatten(model)
+                if signals is not None:
+                    signals.watch(None)
+                del node, trainer
+                gc.collect()  # An ended node has reference cycles, and Python rarely collects objects this old.
             if not has_trained:  # Only now is it certain that the members have added no steps.
                 trainer.notices.add(notices.FINISHED)
             if result is not None and not (result.certified or result.kept_step):  # else the node has saved it

@@ -440,8 +440,8 @@ class NodeThread(Backend):
             while goes_on and not self._stopping:
                 goes_on = uvloop.run(self._run_in_network())
                 self._stop_node = lambda: None
-                if self._model.length >= _LARGE:
-                    gc.collect()
+                if goes_on or self._model.length >= _LARGE:
+                    gc.collect()  # An ended node has reference cycles, and Python rarely collects objects this old.
         except BaseException as error:
             self._failure = error
             self._attempt.report(self._log, error)

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from weakref import WeakMethod
 
 from p2pnode.arrays.vectors import WireVector, digest_of
 from p2pnode.config.genesis import Genesis
@@ -187,7 +188,7 @@ class NodeRuntime:
             phases,
             log,
             self._names,
-            self._post,
+            _weakly(self._post),
             self._stream,
         )
         self._changes = ChangeDriver(home, genesis, parts.stopped, context)
@@ -381,7 +382,7 @@ class NodeRuntime:
                 if not self._changes.go_on():
                     self._threads.in_worker(self._finish, lambda _: self._threads.spawn(self._conclude()))
             case SetTimer(timer, seconds) if not isinstance(timer, RoundTimer):
-                asyncio.get_running_loop().call_later(seconds, self._post, TimerExpired(timer))
+                asyncio.get_running_loop().call_later(seconds, _weakly(self._post), TimerExpired(timer))
             case PauseReading(peer, paused):
                 (self._paused.add if paused else self._paused.discard)(peer)
                 self.mesh.pause(peer, paused)
@@ -639,3 +640,9 @@ class NodeRuntime:
         self._save_tally()
         if not self.faults.scores_saved:
             self.faults.save_scores_job()()
+
+
+def _weakly(method: Callable[[Event], None]) -> Callable[[Event], None]:
+    """Returns a callback for timers that does not keep an ended node in memory. `fit` goes on in the same loop."""
+    reference = WeakMethod(method)
+    return lambda event: None if (post := reference()) is None else post(event)

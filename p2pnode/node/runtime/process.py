@@ -125,12 +125,17 @@ def _serve(home: Home, config: NodeConfig, options: _Options, signals: StopSigna
     """Serves the home's finished run without its task. Returns whether the task is needed again."""
     from p2pnode.node.endings.serving import serve  # A node that only trains never loads it.
 
-    signals.watch(None)
-    gc.unfreeze()
-    gc.collect()
+    _free_ended_node(signals)
     log = open_log(home.log, config.name, options.console, options.shown, dict, config.log_bytes_max)
     served = config.model_copy(update={"admin": options.admin or config.admin})
     return serve(home, served, log, options.ask, signals, stays=options.stay)
+
+
+def _free_ended_node(signals: StopSignals) -> None:
+    """Collects the node that has ended. It has reference cycles, and the next `gc.freeze` would keep it forever."""
+    signals.watch(None)
+    gc.unfreeze()
+    gc.collect()
 
 
 def _take_runs(home: Home, config: NodeConfig, options: _Options, signals: StopSignals) -> int:
@@ -138,7 +143,7 @@ def _take_runs(home: Home, config: NodeConfig, options: _Options, signals: StopS
     worst = EXIT_GOOD
     for place, _ in enumerate(RunSequence(home, locked=True)):
         if place:
-            gc.unfreeze()  # The node of the previous run is garbage now.
+            _free_ended_node(signals)
         elif options.stay and _has_ended_well(home) and not (options.compare and _lacks_comparison(home)):
             break
         if ended_outdated(home):
@@ -151,7 +156,7 @@ def _take_runs(home: Home, config: NodeConfig, options: _Options, signals: StopS
             continue
         with Attempt(home) as attempt:
             while (code := _run_in_network(home, config, options, signals, attempt)) is None:
-                gc.unfreeze()
+                _free_ended_node(signals)
         worst = worst or code
         if signals.received:
             break

@@ -51,6 +51,8 @@ class StopSignals:
     def watch(self, node: Stoppable | None) -> None:
         """Names the node whose work a stop waits for. None says that a node starts, which has nothing to save."""
         self._deadline.node = node
+        if node is None:
+            self._pass_on = None  # It would keep the ended node in memory.
 
     def call(self, stop: Callable[[], None]) -> None:
         """Call `stop` in the running loop at the next signal; or now, if one came already."""
