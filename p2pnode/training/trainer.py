@@ -52,7 +52,6 @@ from p2pnode.training.parameters.personal_constants import PersonalConstants
 from p2pnode.training.parameters.tensors import small_buffers
 from p2pnode.training.parameters.transfers import CHUNK, Scaling, Transfers
 from p2pnode.training.run_ahead import RunAhead
-from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import Task
 
 if TYPE_CHECKING:
@@ -166,7 +165,7 @@ class Trainer:
         self.personal, self.exchanged = task.personal, list(exchanged_parameters(module, task.personal).values())
         if isinstance(task.loss, nn.Module):
             invoke(task.loss, "to", self._device)  # it may hold class weights
-        self.built_in: bool = task.name in TASKS
+        self.built_in: bool = task.is_built_in
         """Whether the model is the project's own: it draws nothing, and remembers nothing between batches."""
         self._generators = [] if self.built_in else held_generators(task, module)
         self.before_gradient: Callable[[], None] = lambda: None

@@ -228,6 +228,10 @@ class TableTask(SiteTask):
         return train_alone(task, torch.arange(len(train), device="cpu"), genesis, config, stopped, len(sites))
 
     @property
+    def is_built_in(self) -> bool:
+        return True
+
+    @property
     def has_held_out(self) -> bool:
         return not self.tests_repeat
 

@@ -94,6 +94,11 @@ class Task:
         """Returns how many persons these training samples have, or their own number if the task names no persons."""
         return len(indices if self.persons is None else torch.unique(self.persons[indices]))
 
+    @property
+    def is_built_in(self) -> bool:
+        """Whether the model and the loss are the project's own, so that a step needs no seeds and no checks."""
+        return self.name in registry.TASKS
+
     def defaults_on(self, device: torch.device) -> AbstractContextManager[object]:
         """Returns the context in which the model and the loss run if the model is on this device.
 
