@@ -1,5 +1,7 @@
 """The entry point of the `p2pnode` command and of `python -m p2pnode`."""
 
+import atexit
+import gc
 import sys
 import time
 import traceback
@@ -14,6 +16,7 @@ def main() -> None:
     """Run the command line. The clock starts before the imports, since users wait for them too."""
     began = time.time()
     interrupts.end_first_process_on_sigterm()
+    atexit.register(gc.freeze)  # Collecting torch's objects would delay the exit by most of a second.
     prepare_libraries()
     try:
         with ExitStack() as node:

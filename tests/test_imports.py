@@ -96,3 +96,14 @@ def test_no_behaviour_depends_on_the_modules_that_are_loaded():
     trees = {name: ast.parse(source) for name, source in modules().items() if b"sys.modules" in source}
     assert [name for name, tree in trees.items() if asks(at_import(tree))] == []
     assert {name for name, tree in trees.items() if asks(ast.walk(tree))} <= MAY_USE_LOADED_MODULES.keys()
+
+
+@pytest.mark.parametrize("name", ["study.testnet", "inspect.testnet_folder", "inspect.report"])
+def test_commands_that_compute_no_tensors_do_not_import_torch(name):
+    """Importing torch takes seconds, which each testnet would add before it prints its summary."""
+    sources, seen, waiting = modules() | {"torch": b""}, set(), {f"p2pnode.cli.{name}"}
+    while waiting:
+        seen.add(module := waiting.pop())
+        waiting |= set(needs(module, sources)) - seen
+    assert len(seen) > 20
+    assert "torch" not in seen

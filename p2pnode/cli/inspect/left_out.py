@@ -12,7 +12,6 @@ from typing import cast
 from p2pnode.cli.inspect.site_report import read_results
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
-from p2pnode.node.rounds.scores.claims import error_name
 from p2pnode.outputs.left_out import AddsJson, ChangeJson, LeftOutJson, OverSitesJson, ValidationJson
 from p2pnode.outputs.result import as_result
 from p2pnode.outputs.scores import ScoreJson, ValidationScoreJson
@@ -157,6 +156,8 @@ def _figure(score: ScoreJson | None, measure: str) -> Figure:
     if score is None:
         return Figure(None)
     value = score["loss"] if measure == "loss" else score["metrics"].get(measure)
+    from p2pnode.node.rounds.scores.claims import error_name  # it loads torch
+
     return Figure(value, score["metrics"].get(error_name(measure)), score["samples"])
 
 

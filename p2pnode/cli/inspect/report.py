@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from html import escape
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pnode.cli.failures import failure_near
 from p2pnode.cli.inspect import (
@@ -47,9 +47,7 @@ from p2pnode.outputs.comparison import RocJson
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.left_out import LeftOutJson
 from p2pnode.outputs.preferred import PreferredJson
-from p2pnode.outputs.report import (
-    ReportJson,
-)
+from p2pnode.outputs.report import ReportJson
 from p2pnode.outputs.study import StudyTableJson
 from p2pnode.outputs.summary import NewtonJson, SummaryJson
 from p2pnode.sitedata.fit_record import read_fit
@@ -63,8 +61,10 @@ from p2pnode.system.json_text import dump_json
 from p2pnode.system.overwriting import head, require_replaceable
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.system.user_text import quoted
-from p2pnode.testbed.experiments.results import FILE, Record, records_in
-from p2pnode.testbed.experiments.summary import Spread, metric_in
+from p2pnode.testbed.experiments import FILE
+
+if TYPE_CHECKING:
+    from p2pnode.testbed.experiments.results import Record
 
 _SCRIPTS = ("draw.js", "joining.js", "scores.js", "site.js", "report.js")
 
@@ -400,6 +400,8 @@ def _independent(flat: Sequence[Mapping[str, str]], varied: list[str]) -> list[s
 
 def _records(file: Path) -> list[Record]:
     """The last valid record of each trial, also where it ran again with other code."""
+    from p2pnode.testbed.experiments.results import records_in  # it loads the simulator
+
     records = records_in(read_bytes(file, RESULTS_BYTES_MAX, "make it readable"), file)
     latest = {dump_json(record.trial, sort_keys=True): record for record in records}
     return list(latest.values())
@@ -420,6 +422,8 @@ def _flat(trial: Mapping[str, object], prefix: str = "") -> dict[str, str]:
 
 def _cell(down: str, column: str, records: Sequence[Record]) -> dict[str, object]:
     """The trials that differ only in their seed. A figure is its mean over them, with the standard deviation."""
+    from p2pnode.testbed.experiments.summary import Spread, metric_in
+
     results = [record.outcome for record in records if record.outcome is not None]
     spreads = {name: Spread.of([getattr(result, name) for result in results]) for name in _FIGURES}
     return {

@@ -23,12 +23,11 @@ from p2pnode.system.files import flush
 from p2pnode.system.json_text import finite
 from p2pnode.system.overwriting import head, require_replaceable
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
+from p2pnode.testbed.experiments import FILE
 from p2pnode.testbed.experiments.grid import canonical, key_of
 from p2pnode.testbed.experiments.provenance import rule_of
 from p2pnode.testbed.simulation.outcome import Outcome
 from p2pnode.testbed.simulation.trial import Trial
-
-FILE = "results.jsonl"
 
 
 class Result(Settings):

@@ -6,7 +6,7 @@ from itertools import product
 from typing import cast
 
 import numpy as np
-from scipy import stats
+from scipy.special import stdtr, stdtrit
 
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.newton import regression_of
@@ -118,16 +118,16 @@ class EstimatesTable:
         }
         if found["gap"] is not None:
             return found
-        distribution = stats.t(fit.freedom) if self._is_linear and fit.errors == "model" else stats.norm
+        freedom = fit.freedom if self._is_linear and fit.errors == "model" else np.inf  # the normal distribution
         with np.errstate(all="ignore"):  # A perfect fit has the error 0.
             value, error = np.array([fit.estimates[index], np.sqrt(fit.variances[index])])
-            interval = value + np.array([-1, 1]) * distribution.isf(0.025) * error
+            interval = value + np.array([-1, 1]) * stdtrit(freedom, 0.975) * error
             found["estimate"], found["standard_error"], found["interval"] = (
                 float(value),
                 float(error),
                 interval.tolist(),
             )
-            found["p_value"] = finite(float(2 * distribution.sf(abs(value) / error)))
+            found["p_value"] = finite(float(2 * stdtr(freedom, -abs(value) / error)))
         if ratios := self._ratios([value, *interval]):
             found["ratio"], found["ratio_interval"] = ratios[0], ratios[1:]
         return found

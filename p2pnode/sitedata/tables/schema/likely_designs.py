@@ -15,7 +15,6 @@ from collections.abc import Iterator, Mapping
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
-from scipy import special
 
 from p2pnode.config.data_schema import DataSchema, name_key
 from p2pnode.errors import ConfigError
@@ -158,6 +157,8 @@ def _are_matched(codes: _Codes, schema: DataSchema, rows: Numbers) -> bool:
     is_matched = (cases == 1) & (sizes > 1)
     if sizes[is_matched].sum() < _MATCHED_MIN * known.sum():
         return False
+    from scipy import special  # It loads slowly, and few tables get this far.
+
     # Whatever their number and their risk, independent rows have exactly one case at most half of the time.
     if special.bdtrc(is_matched.sum() - 1, (sizes > 1).sum(), 0.5) > _MATCHING_CHANCE:
         return False
