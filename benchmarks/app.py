@@ -124,6 +124,8 @@ def main() -> None:
 
     scripts/bench scale                        bytes, messages, signatures and memory of a node, as n and d grow
 
+    scripts/bench interfaces                   CPU time of each interface, beside the same job without p2pnode
+
     scripts/bench large-model --millions 100   CPU time and memory that a node adds to a loop, beside the forecast
 
     scripts/bench flower                       a site's round, compared with Flower's client and server

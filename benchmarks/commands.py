@@ -25,6 +25,7 @@ MODULES = (
     "benchmarks.overhead.flower",
     "benchmarks.accuracy.goodhart",
     "benchmarks.accuracy.hospitals",
+    "benchmarks.overhead.interfaces",
     "benchmarks.overhead.large_model",
     "benchmarks.attacks.limits",
     "benchmarks.speed.link",
