@@ -27,7 +27,7 @@ from p2pnode.testbed.testnet.provider import free_ports
 INTERFACES = ("testnet", "attach", "fit", "lightning", "transformers", "privacy", "tables")
 """`tables` includes `schema`, and `export`, `predict` and `report` on its run."""
 
-LOCAL_STEPS, ROUNDS, SITES = 10, 20, 4
+LOCAL_STEPS, ROUNDS, PRIVATE_ROUNDS, SITES = 10, 20, 4, 4
 NODES, ROWS = {"small": 4, "large": 12}, {"small": 250, "large": 40_000}
 """The members of a testnet that takes one round, and the rows of each site's table."""
 
@@ -85,12 +85,13 @@ def _testnet(_: str, size: str, folder: Path) -> Iterator[Row]:
 
 
 def _training(way: str, size: str, folder: Path) -> Iterator[Row]:
-    script = f"{_USER} train {way} {size} {ROUNDS * LOCAL_STEPS}"
+    rounds = PRIVATE_ROUNDS if (way, size) == ("privacy", "large") else ROUNDS
+    script = f"{_USER} train {way} {size} {rounds * LOCAL_STEPS}"
     task = f"--task {_USER}:{size} --recipe consensus --lr {RATE} --local-batch {BATCH}"
     options = {
-        "fit": f"{task} --local-steps {LOCAL_STEPS} --steps {ROUNDS}",
-        "privacy": f"{task} --local-steps {LOCAL_STEPS} --steps {ROUNDS} --privacy 3",
-    }.get(way, f"--local-steps {LOCAL_STEPS} --steps {ROUNDS} -- {sys.executable} -m {script}")
+        "fit": f"{task} --local-steps {LOCAL_STEPS} --steps {rounds}",
+        "privacy": f"{task} --local-steps {LOCAL_STEPS} --steps {rounds} --privacy 3",
+    }.get(way, f"--local-steps {LOCAL_STEPS} --steps {rounds} -- {sys.executable} -m {script}")
     _cpu_s(folder, f"p2pnode init net --address a=127.0.0.1:{free_ports(1)[0]} {options}")
     ours = _cpu_s(folder, script, **{environment.HOME: str(folder / "net/a")})
     plain = {"attach": "torch", "fit": "torch", "privacy": "Opacus"}.get(way, f"{way} alone")

@@ -28,6 +28,9 @@ from p2pnode.training.parameters.methods import set_mode
 CHUNK_NUMBERS_MAX = 2**26
 """The gradients and activations of samples that are computed together may hold this many numbers (256 MiB)."""
 
+_LARGE_TENSOR = 2**16
+"""If the parameters have so many numbers on average, a CPU is faster with one sample at a time than with vmap."""
+
 _PRIVATE_NORM_MIN = 1e-30
 """This is the smallest clipping norm that private training accepts.
 
@@ -91,8 +94,9 @@ class SampleGradients:
         self._norm = norm
         self._parts = parts
         self._private = private
+        is_large = model.vector.is_cpu and len(model.vector) >= _LARGE_TENSOR * len(model.named)
         # vmap would bypass the backward hooks of the parameters, so a model with such hooks takes the loop.
-        self._vmapped = not any(each._backward_hooks for each in model.named.values())
+        self._vmapped = not (is_large or any(each._backward_hooks for each in model.named.values()))
 
     def mean(
         self,
@@ -236,8 +240,9 @@ class SampleGradients:
         for position, (features, labels) in enumerate(samples):
             with surround(position):
                 losses += self._model.accumulate([self._loss_by(self._model.module, features, labels)])
-            scale = self._scale(torch.linalg.vector_norm(gradient := self._model.gradient))
-            total += scale * (gradient if scale.is_cpu and scale else gradient.nan_to_num_(0, 0, 0))
+            # `vector_norm` loses the small squares of a long vector on a CPU, and would clip too little.
+            scale = self._scale((gradient := self._model.gradient).square().sum().sqrt())
+            total.addcmul_(gradient if scale.is_cpu and scale else gradient.nan_to_num_(0, 0, 0), scale)
         self._model.gradient.copy_(total)
         return losses
 

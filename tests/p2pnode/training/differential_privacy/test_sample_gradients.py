@@ -113,6 +113,16 @@ def test_memory_is_bounded_by_chunks(monkeypatch):
     assert sizes == [2]
 
 
+def test_large_tensors_take_one_sample_at_a_time_and_keep_the_norm(monkeypatch):
+    model = FlatModel(nn.Linear(2**20, 3), torch.device("cpu"))
+    features, vmapped = torch.full((1, 2**20), 1e-3), []
+    features[0, :64] = 10  # Beside these, a plain sum in float32 loses all other squares.
+    monkeypatch.setattr(sample_gradients, "vmap", lambda *arguments, **_: vmapped.append(arguments))
+    mean = the_mean(model, (features, model.module(features).argmin(1)), 0.5)
+    assert not vmapped
+    assert float(mean.double().norm()) == pytest.approx(0.5, rel=1e-5)
+
+
 def test_samples_of_unequal_length_are_taken_by_themselves():
     """A batch would pad them, and then the longest one would change the others."""
     texts = [(torch.randn(length, 6), torch.tensor(length % 3)) for length in (2, 5, 3, 4)]
