@@ -30,7 +30,7 @@ def model_file(files: Home, step: int) -> Path:
 def file_digest(file: Path) -> str:
     """Returns the hash by which the record knows this file. It raises `OSError` if it cannot read it."""
     with file.open("rb") as opened:
-        return hashlib.file_digest(opened, blake3.blake3).hexdigest()
+        return hashlib.file_digest(opened, blake3.blake3).hexdigest()  # type: ignore[type-var]
 
 
 def damage(file: Path, model: Model) -> str | None:
