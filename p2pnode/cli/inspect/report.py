@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from html import escape
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -354,11 +355,10 @@ def _testnet(testnet: TestnetFolder) -> _Report:
     found.first_lines = _failure_line(found.failure)
     for one in headlines([Observation(one["name"], verdicts=one.get("verdicts") or ()) for one in summary["honest"]]):
         found.last_lines += tag("p", with_code(f"{one['kind'].capitalize()}: {one['text']}"), class_="state late")
-    name, history = next(iter(histories.items()), ("", {}))
-    scores, account = history.get("scores"), account_in(summary)
-    found.last_lines += site_page.account_notice(account, unit_of(scores))
+    scores = next((history.get("scores") for history in histories.values()), None)
+    found.last_lines += site_page.account_notice(account := account_in(summary), unit_of(scores))
     found.parts["CLOSING"] = site_page.account_section(account)
-    if history:
+    for name, history in islice(histories.items(), 1):
         found.parts["OPENING"] = site_page.scores_section(scores, name, history["members"], None, found.names)
     return found
 
