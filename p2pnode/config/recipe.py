@@ -157,6 +157,11 @@ class Recipe:
         return [exchange.what for exchange in self.exchanges] == ["model"] and not self.preconditioned
 
     @property
+    def may_overlap(self) -> bool:
+        """Whether a site of `trimmed` may train on during an exchange, if its link is slow."""
+        return self.name == "trimmed" and self.local_steps > 1 and self.slices == 1
+
+    @property
     def retained_steps(self) -> int:
         """Past steps that a node always answers for. A node that was away can thus still take the whole last pass."""
         return max(RETAINED_STEPS_MIN, self.slices)

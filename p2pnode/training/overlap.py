@@ -62,10 +62,12 @@ class Overlap:
     Args:
         steps: the most local steps before the model of the last round is there. They are fewer than those of a round.
         rounds: of the whole run.
+        drops_drift: whether the built-in trainer drops the part of p that leads further from θ, along w − θ.
     """
 
     steps: int
     rounds: int
+    drops_drift: bool = False
 
     def follows(self, t: int) -> bool:
         """Whether there are steps to take during the exchange of round t."""

@@ -10,9 +10,20 @@ from torch import Tensor
 from p2pnode.errors import Interrupted, NonFinite
 from p2pnode.extensions.user_code import describe_error
 from p2pnode.training.devices import stay_on
-from p2pnode.training.overlap import NO_OVERLAP, Overlap, Progress
+from p2pnode.training.overlap import NO_OVERLAP, RUNNING, Overlap, Progress
 from p2pnode.training.parameters.flat_model import FlatModel
 from p2pnode.training.parameters.transfers import Scaling
+
+
+def drop_drift(progress: Tensor, drift: Tensor) -> None:
+    """Removes from `progress` its component along a site's `drift` w − θ, if that is positive, and at most that drift.
+
+    On unlike data, steps from w go on where the aggregate has just refused to go. The result is never longer than
+    `progress`, and keeps its zeros, which are the frozen weights. `drift` is overwritten.
+    """
+    drift.masked_fill_(progress == 0, 0)
+    share = (progress.dot(drift) / drift.dot(drift)).nan_to_num_(0).clamp_(0, 1)
+    progress.sub_(drift.mul_(share))
 
 
 class RunAhead(Progress):
@@ -42,6 +53,8 @@ class RunAhead(Progress):
         self._running: Future[None] | None = None
         self._thread_id: int | None = None
         self._halted = Event()
+        self._pruned: list[Tensor] = []
+        """These mark the weights that the steps have set to zero. Adding their progress to θ would miss that zero."""
         self.taken = 0
         """Steps since `hand_over`. After the first, the optimizer's saved state stands still."""
 
@@ -71,13 +84,23 @@ class RunAhead(Progress):
                     f"{describe_error(error)}. Remedy: let any thread read the data, as sqlite3 does with "
                     "check_same_thread=False"
                 )
+        if self.phase in RUNNING:
+            self._pruned = [(now == 0) & (before != 0) for now, before in zip(self._live, self.kept, strict=True)]
+        drift = None
+        if self.overlap.drops_drift and self.outcome is not None:
+            drift = self.kept[0] - self.outcome.to(self.kept[0].device)
         self.set_aside(self._live)
+        if drift is not None:
+            drop_drift(self.kept[0], drift)
 
     def resume(self, t: int) -> int:
         """Begin round t at the live weights. Returns how many of its steps were taken ahead, and are now added."""
         self._model.reattach()
+        pruned, self._pruned = self._pruned, []
         if not self.put_back(self._live, t):
             return 0
+        for weights, zeros in zip(self._live, pruned, strict=True):
+            weights.masked_fill_(zeros, 0)
         self._model.refresh()
         return self.taken
 

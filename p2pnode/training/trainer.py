@@ -622,8 +622,7 @@ class Trainer:
     def adopt(self, vector: Tensor) -> None:
         """Ends the step: makes the vector the exchanged part of θ, and keeps the optimizer's new state.
 
-        Only `consensus` with overlap has steps that run ahead. These go on until `take_outcome`, and the vector must
-        stay as it is until then.
+        With overlap, the steps that run ahead go on until `take_outcome`, and the vector must stay as it is until then.
 
         Raises:
             ShapeMismatch: if the vector has another shape or dtype; θ is unchanged.

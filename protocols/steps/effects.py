@@ -47,11 +47,12 @@ class VectorInvalid:
 class UpdateReady:
     """The event that the node has computed its own vector for this step, and stored it under `digest`.
 
-    It is the result of the job `ComputeUpdate`.
+    It is the result of the job `ComputeUpdate`. With `ran_ahead`, the training began during the last step's exchange.
     """
 
     step: int
     digest: Digest
+    ran_ahead: bool = False
 
 
 @dataclass(frozen=True, slots=True)

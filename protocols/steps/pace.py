@@ -33,21 +33,30 @@ REMEMBERED_STEPS = 4
 With an odd number, attackers that let the nodes go on early in turns can more than double a step.
 """
 
+SLOW_LINK_S, SLOW_LINK_SHARE = 0.05, 0.1
+"""A link is slow if a step's transfers take at least so many seconds, and this share of T."""
+
 
 class Pace:
     """Measures how long one node's quorums take, and derives its waits from that."""
 
     def __init__(self, plan: StepPlan) -> None:
         self._plan = plan
-        self._training_s = 0.0
+        self._training_s = self._trained_at = 0.0
         self._own_s = 0.0
         """The node's own work in this step. T is at least that, since a step may be long for all, as by a test."""
         self._entered: float | None = None
         self._quorums_s = deque[float](maxlen=REMEMBERED_STEPS)
 
-    def trained(self, started_at: float, now: float) -> None:
-        """Records that the node has computed an update. A member that starts late needs as long for its first one."""
-        self._training_s = self._training_s or now - started_at
+    def trained(self, started_at: float, now: float, *, ran_ahead: bool = False) -> None:
+        """Records that the node has computed an update. A member that starts late needs as long for its first one.
+
+        If it `ran_ahead`, T includes that training, for which a slower member has had no time. It has lasted no longer
+        than the last exchange, nor than the rest of the training.
+        """
+        if ran_ahead and self._entered is not None:
+            self._entered -= min(self._entered - self._trained_at, now - self._entered)
+        self._training_s, self._trained_at = self._training_s or now - started_at, now
         self._own_s = 0.0 if self._entered is None else now - self._entered
 
     def enter(self, now: float) -> None:
@@ -67,6 +76,10 @@ class Pace:
     def grace(self) -> float:
         """Returns the seconds for which the node still waits once an honest peer has gone on."""
         return GRACE_SHARE * self._within_plan(WAIT_SHARE * min(self._quorums_s, default=self._training_s))
+
+    def is_slow(self, transfer_s: float) -> bool:
+        """Returns whether transfers of this length hold a step up so much that it pays to train during them."""
+        return transfer_s >= max(SLOW_LINK_S, SLOW_LINK_SHARE * min(self._quorums_s, default=self._training_s))
 
     def wait_after_quorum(self, slot: Slot, now: float) -> float:
         """Records that the node has its quorum in a slot, and returns the seconds for which it may wait there.

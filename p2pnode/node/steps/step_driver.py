@@ -128,6 +128,10 @@ class StepDriver(ExchangeDriver):
         self._context.threads.in_worker(partial(self._worker.perform, action), self._computed)
         return True
 
+    def close(self) -> None:
+        super().close()
+        self._worker.overlap(wanted=False)
+
     def save_last_state(self, *, finished: bool) -> None:
         """Saves the latest model and the node's proposals for a restart. A finished node has saved its model already.
 

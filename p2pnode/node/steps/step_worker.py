@@ -15,6 +15,7 @@ import torch
 from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Codes, Vector, WireVector, from_wire
+from p2pnode.config.genesis import is_local
 from p2pnode.config.scoring import interval_of_script
 from p2pnode.config.site.home import Home
 from p2pnode.defence.stages.accounts import Lowered
@@ -23,7 +24,7 @@ from p2pnode.errors import ConfigError, Interrupted
 from p2pnode.node.events import Compute, PrefetchGradient
 from p2pnode.node.final_weights.keeping import as_score, own_statistics
 from p2pnode.node.rounds.certified.closing import SAVED_PARTS, ClosingReplica
-from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.rounds.certified.final_model import FinalModel, Signed
 from p2pnode.node.rounds.scores.best import put_model
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.examiner import Examiner
@@ -43,7 +44,6 @@ from p2pnode.protocols.steps.effects import (
     ComputeEvent,
     ComputeGradient,
     ComputeUpdate,
-    Finish,
     GradientReady,
     ModelReady,
     UpdateReady,
@@ -54,6 +54,7 @@ from p2pnode.storage.homes.model_record import Ending, KeptScore
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
 from p2pnode.training.local_step import LocalStep, aggregate_received
+from p2pnode.training.overlap import Overlap
 from p2pnode.training.parameters.own_parameters import dropped_changes
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
@@ -116,8 +117,11 @@ class ComputeWorker(Worker):
         self._me = me
         recipe = self._recipe
         f = recipe.exchanging(genesis.committee).f
-        average = genesis.training.average_samples
+        self._average_samples = average = genesis.training.average_samples
         self.stepper = trainer if isinstance(trainer, Trainer) else SteppedLearner(trainer, average)
+        self._overlaps = False
+        has_link = not all(map(is_local, genesis.members))  # On loopback, only a busy processor can delay a vector.
+        self._may_overlap = recipe.may_overlap and has_link and isinstance(trainer, Trainer) and trainer.private is None
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
         self._local.add_judge(self._names, me, self._secret)
         self._judge = self._local.judge
@@ -176,6 +180,8 @@ class ComputeWorker(Worker):
         match action.job:
             case ComputeUpdate(step):
                 self._begin(step)
+                ran_ahead = self._overlaps and action.slow_link
+                self.overlap(wanted=self._may_overlap and action.slow_link)
                 if step == 0 and self._own_scores is not None and not self.trainer.scripted:
                     self._own_scores.add_initial()
                 with self._phases.during("gradient"):
@@ -184,7 +190,7 @@ class ComputeWorker(Worker):
                     self._own_size = size_of(vector)
                 if self.final is not None:
                     self.final.trained = True
-                return self._propose(Slot(step), vector, lambda digest: UpdateReady(step, digest))
+                return self._propose(Slot(step), vector, lambda digest: UpdateReady(step, digest, ran_ahead))
             case PrefetchGradient(step):
                 with self._phases.during("gradient"):
                     self._local.prefetch_gradient(step, action.vectors[0])
@@ -205,9 +211,23 @@ class ComputeWorker(Worker):
                 return self._propose(into, vector, lambda digest: GradientReady(slot, digest))
             case CommitModel(step):
                 self._commit(step + 1, action.vectors[0])
-            case Finish():
-                self.finish()
         return None
+
+    def overlap(self, *, wanted: bool) -> None:
+        """Lets the trainer take half of the next local steps during each exchange, or ends and drops such steps."""
+        if wanted == self._overlaps:
+            return
+        if self.stepper is self.trainer:  # The live weights will run ahead of the model that `LocalStep` reads.
+            self.stepper = self._local.trainer = SteppedLearner(self.trainer, self._average_samples)
+            self.trainer.computing = self._phases.during("gradient")
+        self._overlaps = wanted
+        overlap = Overlap(self._recipe.local_steps // 2, self._steps, drops_drift=True)
+        self.trainer.overlap(overlap if wanted else None)
+        self._log.info("overlap begins" if wanted else "overlap ends", step=self.model_step)
+
+    def finish(self, signed: Signed = lambda: None) -> None:
+        self.overlap(wanted=False)
+        super().finish(signed)
 
     def _scores_so_far(self) -> Record:
         return Record() if self._own_scores is None else self._own_scores.record

@@ -14,6 +14,7 @@ from p2pnode.loop.background.learner import LoopLearner
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
 from p2pnode.training.overlap import PHASES, RUNNING, Event, Overlap, Phase, Progress
+from p2pnode.training.run_ahead import drop_drift
 from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 from tests.loops import results, started, vector
@@ -119,6 +120,56 @@ def test_trainer_keeps_its_progress_on_top_of_another_outcome(digits):
     plain.add_update(1, own, expected, lambda taken: taken == AHEAD)
     torch.testing.assert_close(update, expected)
     assert torch.equal(trainer.vector, own + 1)
+
+
+@pytest.mark.parametrize(
+    ("drift", "left"),
+    [
+        pytest.param([4, 0, 9], [0, 1, 0], id="the component along the drift goes, and a frozen weight stays"),
+        pytest.param([0.5, 0, 0], [1.5, 1, 0], id="no more than the drift goes"),
+        pytest.param([-4, 0, 0], [2, 1, 0], id="progress towards the outcome stays"),
+        pytest.param([0, 0, 0], [2, 1, 0], id="no drift"),
+        pytest.param([3e38, -3e38, 0], [2, 1, 0], id="overflow"),
+    ],
+)
+def test_drop_drift(drift, left):
+    drop_drift(progress := torch.tensor([2.0, 1.0, 0.0]), torch.tensor(drift, dtype=torch.float32))
+    assert progress.tolist() == left
+
+
+def test_trainer_drops_its_progress_along_an_update_that_the_outcome_has_refused(digits):
+    cosines = []
+    for drops_drift in (False, True):
+        trainer, gradients = a_trainer(digits)
+        trainer.overlap(Overlap(AHEAD, ROUNDS, drops_drift))
+        refused = a_round(trainer, gradients, 0, start := trainer.vector) - start
+        trainer.adopt(start)
+        update = torch.zeros_like(start)
+        assert trainer.add_update(1, start, update, lambda _: True) == AHEAD
+        trainer.overlap(None)
+        cosines.append(torch.cosine_similarity(update, refused, 0))
+    assert cosines[0] > 0.5 > 0.01 > abs(cosines[1])
+
+
+def test_weights_that_are_pruned_during_the_exchange_stay_zero_on_top_of_another_outcome(digits):
+    def pruning(model):
+        optimizer, weight = torch.optim.SGD(model.parameters(), 0.05), model[0].weight
+
+        def prune_once_and_then_freeze(*_):
+            if gradients and gradients[0].begun > STEPS:
+                weight.grad[0] = 0
+                weight.data[0] *= gradients[0].begun != STEPS + 1
+
+        optimizer.register_step_pre_hook(prune_once_and_then_freeze)
+        return optimizer
+
+    gradients = []
+    trainer, counter = a_trainer(digits, optimiser=pruning)
+    gradients.append(counter)
+    trainer.adopt(theta := a_round(trainer, counter, 0, trainer.vector) + 0.1)
+    model = a_round(trainer, counter, 1, theta)
+    trainer.overlap(None)
+    assert (model == 0).nonzero().flatten().tolist() == [*range(64)]
 
 
 def test_steps_for_a_round_that_the_node_skips_are_dropped(digits):

@@ -35,6 +35,8 @@ class StepsWorker(Protocol):
     @property
     def exchanged_model(self) -> Vector: ...
 
+    def overlap(self, *, wanted: bool) -> None: ...
+
     def save_checkpoint(self) -> None: ...
 
     def save_with(self, more: dict[str, NDArray[Any]]) -> None: ...
@@ -69,6 +71,7 @@ class ClosingReplica:
         return True  # the rules take any bits
 
     def propose(self, slot: Slot, hurry: Callable[[], bool], out: Payload | None = None) -> Payload:
+        self._worker.overlap(wanted=False)
         self._worker.save_checkpoint()  # After a tie, the node computes the round again from here.
         rest = self._final.propose() + bytes([self._worker.model_step == slot.step])
         return np.concatenate([self._worker.exchanged_model.view(np.uint8), np.frombuffer(rest, np.uint8)], out=out)
