@@ -6,7 +6,8 @@ update is still a difference from θ, so the peers see nothing new, and each ste
 
 Returning to the old common model instead would make every update a round late, which the outer momentum amplifies.
 
-Overlap is no default. Steps from w are further from θ, which costs unlike sites accuracy even in long runs.
+Steps from w cost unlike sites accuracy, even in long runs. The built-in trainer avoids most of that by `drop_drift`,
+and so overlaps unasked on a slow link. A script does only with `--overlap`, since its loop can see the difference.
 """
 
 from collections.abc import Mapping, Sequence
@@ -62,12 +63,10 @@ class Overlap:
     Args:
         steps: the most local steps before the model of the last round is there. They are fewer than those of a round.
         rounds: of the whole run.
-        drops_drift: whether the built-in trainer drops the part of p that leads further from θ, along w − θ.
     """
 
     steps: int
     rounds: int
-    drops_drift: bool = False
 
     def follows(self, t: int) -> bool:
         """Whether there are steps to take during the exchange of round t."""

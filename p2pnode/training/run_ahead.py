@@ -87,7 +87,7 @@ class RunAhead(Progress):
         if self.phase in RUNNING:
             self._pruned = [(now == 0) & (before != 0) for now, before in zip(self._live, self.kept, strict=True)]
         drift = None
-        if self.overlap.drops_drift and self.outcome is not None:
+        if self.outcome is not None:
             drift = self.kept[0] - self.outcome.to(self.kept[0].device)
         self.set_aside(self._live)
         if drift is not None:

@@ -34,7 +34,11 @@ With an odd number, attackers that let the nodes go on early in turns can more t
 """
 
 SLOW_LINK_S, SLOW_LINK_SHARE = 0.05, 0.1
-"""A link is slow if a step's transfers take at least so many seconds, and this share of T."""
+
+
+def is_slow_link(transfer_s: float, step_s: float) -> bool:
+    """Returns whether transfers of this length hold a step up so much that it pays to train during them."""
+    return transfer_s >= max(SLOW_LINK_S, SLOW_LINK_SHARE * step_s)
 
 
 class Pace:
@@ -78,8 +82,7 @@ class Pace:
         return GRACE_SHARE * self._within_plan(WAIT_SHARE * min(self._quorums_s, default=self._training_s))
 
     def is_slow(self, transfer_s: float) -> bool:
-        """Returns whether transfers of this length hold a step up so much that it pays to train during them."""
-        return transfer_s >= max(SLOW_LINK_S, SLOW_LINK_SHARE * min(self._quorums_s, default=self._training_s))
+        return is_slow_link(transfer_s, min(self._quorums_s, default=self._training_s))
 
     def wait_after_quorum(self, slot: Slot, now: float) -> float:
         """Records that the node has its quorum in a slot, and returns the seconds for which it may wait there.

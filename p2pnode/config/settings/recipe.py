@@ -503,7 +503,8 @@ class RecipeFields(GenesisTable):
     overlap: Annotated[
         bool,
         Setting(
-            "In consensus, go on with the local steps while a round is exchanged.",
+            "In consensus, go on with the local steps while a round is exchanged. Without it, only a task does so, on "
+            "a slow link and with a third of its steps.",
             Panel.ROUNDS,
             example=True,
             needs=(

@@ -15,7 +15,6 @@ import torch
 from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Codes, Vector, WireVector, from_wire
-from p2pnode.config.genesis import is_local
 from p2pnode.config.scoring import interval_of_script
 from p2pnode.config.site.home import Home
 from p2pnode.defence.stages.accounts import Lowered
@@ -120,8 +119,7 @@ class ComputeWorker(Worker):
         self._average_samples = average = genesis.training.average_samples
         self.stepper = trainer if isinstance(trainer, Trainer) else SteppedLearner(trainer, average)
         self._overlaps = False
-        has_link = not all(map(is_local, genesis.members))  # On loopback, only a busy processor can delay a vector.
-        self._may_overlap = recipe.may_overlap and has_link and isinstance(trainer, Trainer) and trainer.private is None
+        self._may_overlap = recipe.may_overlap and self._overlaps_unasked
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
         self._local.add_judge(self._names, me, self._secret)
         self._judge = self._local.judge
@@ -221,8 +219,7 @@ class ComputeWorker(Worker):
             self.stepper = self._local.trainer = SteppedLearner(self.trainer, self._average_samples)
             self.trainer.computing = self._phases.during("gradient")
         self._overlaps = wanted
-        overlap = Overlap(self._recipe.local_steps // 2, self._steps, drops_drift=True)
-        self.trainer.overlap(overlap if wanted else None)
+        self.trainer.overlap(Overlap(self._recipe.local_steps // 2, self._steps) if wanted else None)
         self._log.info("overlap begins" if wanted else "overlap ends", step=self.model_step)
 
     def finish(self, signed: Signed = lambda: None) -> None:

@@ -112,6 +112,11 @@ def test_offered_words_are_valid(offered, refusal, line):
     assert [word for word in missing if word not in PRE_AGGREGATIONS] == []
 
 
+def test_every_offer_has_a_text_that_zsh_can_show():
+    offers = [(name, pair) for name, offer in completion.OFFERS.items() for pair in offer("")]
+    assert [name for name, (word, text) in offers if not (isinstance(word, str) and isinstance(text, str))] == []
+
+
 def test_every_entry_belongs_to_a_parameter():
     there = set()
 

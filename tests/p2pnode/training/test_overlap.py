@@ -111,15 +111,15 @@ def test_trainer_steps_on_while_the_node_saves_the_state_of_its_last_round(digit
 def test_trainer_keeps_its_progress_on_top_of_another_outcome(digits):
     (trainer, gradients), (plain, _) = a_trainer(digits), a_trainer(digits, 0)
     own = a_round(trainer, gradients, 0, start := trainer.vector)
-    trainer.adopt(own + 1)
+    trainer.adopt(further := 2 * own - start)
     update, expected = torch.zeros_like(own), torch.zeros_like(own)
-    assert trainer.add_update(1, own + 1, update, lambda _: True) == AHEAD
+    assert trainer.add_update(1, further, update, lambda _: True) == AHEAD
     trainer.overlap(None)
     plain.add_update(0, start, torch.zeros_like(own))
     plain.adopt(own)
     plain.add_update(1, own, expected, lambda taken: taken == AHEAD)
     torch.testing.assert_close(update, expected)
-    assert torch.equal(trainer.vector, own + 1)
+    assert torch.equal(trainer.vector, further)
 
 
 @pytest.mark.parametrize(
@@ -138,17 +138,14 @@ def test_drop_drift(drift, left):
 
 
 def test_trainer_drops_its_progress_along_an_update_that_the_outcome_has_refused(digits):
-    cosines = []
-    for drops_drift in (False, True):
-        trainer, gradients = a_trainer(digits)
-        trainer.overlap(Overlap(AHEAD, ROUNDS, drops_drift))
-        refused = a_round(trainer, gradients, 0, start := trainer.vector) - start
-        trainer.adopt(start)
-        update = torch.zeros_like(start)
-        assert trainer.add_update(1, start, update, lambda _: True) == AHEAD
-        trainer.overlap(None)
-        cosines.append(torch.cosine_similarity(update, refused, 0))
-    assert cosines[0] > 0.5 > 0.01 > abs(cosines[1])
+    trainer, gradients = a_trainer(digits)
+    refused = a_round(trainer, gradients, 0, start := trainer.vector) - start
+    trainer.adopt(start)
+    update = torch.zeros_like(start)
+    assert trainer.add_update(1, start, update, lambda _: True) == AHEAD
+    trainer.overlap(None)
+    assert update.any()
+    assert abs(torch.cosine_similarity(update, refused, 0)) < 0.01
 
 
 def test_weights_that_are_pruned_during_the_exchange_stay_zero_on_top_of_another_outcome(digits):

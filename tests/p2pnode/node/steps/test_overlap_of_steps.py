@@ -9,7 +9,7 @@ import torch
 from safetensors.numpy import load_file
 
 from p2pnode.config.genesis import is_local
-from p2pnode.node.steps import step_worker
+from p2pnode.node.runtime import worker
 from p2pnode.protocols.steps.pace import Pace
 from p2pnode.training.local_step import LocalStep
 from p2pnode.training.run_ahead import RunAhead
@@ -35,7 +35,7 @@ def ahead(monkeypatch):
     monkeypatch.setattr(RunAhead, "resume", lambda *given: taken.append(steps := resume(*given)) or steps)
     monkeypatch.setattr(LocalStep, "mix", late_mix)
     monkeypatch.setattr(Pace, "is_slow", lambda *_: True)
-    monkeypatch.setattr(step_worker, "is_local", lambda _: False)
+    monkeypatch.setattr(worker, "is_local", lambda _: False)
     return taken
 
 
@@ -90,7 +90,7 @@ def test_site_that_stops_while_ahead_saves_its_last_adopted_model_and_resumes(tm
 )
 def test_slow_link_changes_nothing_with(tmp_path, monkeypatch, ahead, options):
     if options == {"recipe": RECIPE}:
-        monkeypatch.setattr(step_worker, "is_local", is_local)
+        monkeypatch.setattr(worker, "is_local", is_local)
     _, homes = found_network(tmp_path, 1, **options)
     (end,) = asyncio.run(run_homes(homes))
     assert (ahead, end.failure) == ([], None)
