@@ -6,12 +6,10 @@ A training uses p2pnode if `P2PNODE_HOME` is set. Each job imports only its own 
 """
 
 import os
-import pickle
 import sys
 from contextlib import nullcontext
 from importlib import import_module
 from itertools import islice
-from pathlib import Path
 from typing import Any
 
 FEATURES, CLASSES, SAMPLES, BATCH, RATE = 48, 6, 4096, 32, 0.01
@@ -120,6 +118,7 @@ def describe(*files: str) -> None:
 
 def regress(*files: str) -> None:
     """Fits a logistic regression on the pooled tables, and saves it and its predictions for the test rows."""
+    import joblib
     import pandas as pd
     from sklearn import compose, impute, linear_model, model_selection, pipeline, preprocessing
 
@@ -130,14 +129,15 @@ def regress(*files: str) -> None:
         (numbers, [*rows.select_dtypes("number")]), remainder=preprocessing.OneHotEncoder()
     )
     model = pipeline.make_pipeline(columns, linear_model.LogisticRegression()).fit(rows, outcome)
-    Path("model.pickle").write_bytes(pickle.dumps(model))
+    joblib.dump(model, "model.joblib")
     pd.DataFrame({"outcome": test.pop("outcome"), "risk": model.predict_proba(test)[:, 1]}).to_csv("test.csv")
 
 
 def predict(file: str) -> None:
+    import joblib
     import pandas as pd
 
-    model = pickle.loads(Path("model.pickle").read_bytes())
+    model = joblib.load("model.joblib")
     risks = model.predict_proba(pd.read_csv(file).drop(columns="outcome"))
     pd.DataFrame(risks.round(3)).assign(predicted=model.classes_[risks.argmax(1)]).to_csv(sys.stdout)
 
