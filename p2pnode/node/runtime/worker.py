@@ -156,8 +156,14 @@ class Worker(ABC):
         home, genesis, config, log = member.home, member.genesis, member.config, member.log
         has_link = not all(map(is_local, genesis.members))  # On loopback, only a busy processor can delay a vector.
         has_room = trainer.length <= _OVERLAPPED_PARAMETERS_MAX
-        self._overlaps_unasked = has_link and has_room and not trainer.scripted and trainer.private is None
-        """Whether the site may train during its exchanges without `--overlap`, once it finds its link slow."""
+        acts_between_rounds = trainer.scripted or context.on_step is not None
+        needs_exact_steps = trainer.private is not None or genesis.leave_one_out
+        self._overlaps_unasked = has_link and has_room and not (acts_between_rounds or needs_exact_steps)
+        """Whether the site may train during its exchanges without `--overlap`, once it finds its link slow.
+
+        Steps that ran ahead would miss what the user's code changes after a round, such as a pruning mask or the rate.
+        In a set of models, the left-out site's timing would decide their number, and so reach the model.
+        """
         self.trainer = trainer
         self.evaluation: Evaluation | None = None
         self.evaluated_step: int | None = None
