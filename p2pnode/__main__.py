@@ -1,7 +1,5 @@
 """The entry point of the `p2pnode` command and of `python -m p2pnode`."""
 
-import atexit
-import gc
 import sys
 import time
 import traceback
@@ -9,14 +7,14 @@ from contextlib import ExitStack
 
 from p2pnode.config.site.threads import prepare_libraries
 from p2pnode.errors import EXIT_INTERRUPTED, EXIT_SETTINGS
-from p2pnode.system import interrupts
+from p2pnode.system import interrupts, last_collection
 
 
 def main() -> None:
     """Run the command line. The clock starts before the imports, since users wait for them too."""
     began = time.time()
     interrupts.end_first_process_on_sigterm()
-    atexit.register(gc.freeze)  # Collecting torch's objects would delay the exit by most of a second.
+    last_collection.skip()
     prepare_libraries()
     try:
         with ExitStack() as node:

@@ -9,6 +9,7 @@ from importlib.metadata import EntryPoint, entry_points
 from typing import Any
 
 from p2pnode.errors import ConfigError
+from p2pnode.system import last_collection
 
 
 @cache
@@ -39,6 +40,7 @@ def load(group: str, name: str) -> Any:  # noqa: ANN401
             code="plugin.not-installed",
         )
     point = offered[name]
+    last_collection.keep()
     try:
         return point.load()
     except Exception as error:

@@ -23,6 +23,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from p2pnode.errors import ConfigError, UserCodeError
+from p2pnode.system import last_collection
 from p2pnode.system.files import exists
 from p2pnode.system.start_directory import located
 from p2pnode.system.user_files import require_size
@@ -171,6 +172,7 @@ def import_object(text: str, what: str = "task") -> Any:  # noqa: ANN401  any ob
     file = located(place) if place.endswith(_FILE) else None
     if file is not None and os.path.isfile(file):  # noqa: PTH113  never raises
         require_size(file, CODE_BYTES_MAX, "name a Python file")
+    last_collection.keep()
     try:
         with user_code_errors(), _no_arguments(place):
             module = importlib.import_module(place) if file is None else _run(file.resolve())

@@ -1,10 +1,13 @@
 import importlib
 import random
+import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import torch
 
+import p2pnode
 from p2pnode.errors import UserCodeError
 from p2pnode.extensions.user_code import (
     absolute_reference,
@@ -138,3 +141,14 @@ def test_file_above_the_limit_is_refused_unread(tmp_path):
         file.truncate(2**24 + 1)
     with raises("file.too-large", match="16,777,216 bytes"):
         import_object(f"{file.name}:task")
+
+
+def test_command_flushes_a_file_that_a_class_of_the_user_holds(tmp_path):
+    notes = tmp_path / "notes.txt"
+    (tmp_path / "noting.py").write_text(f"class Net:\n    log = open({str(notes)!r}, 'w')\n    log.write('loaded')\n")
+    command = (
+        "import p2pnode.cli, p2pnode.__main__; from p2pnode.extensions.user_code import import_object; "
+        f"p2pnode.cli.run = lambda _: import_object({f'{tmp_path}/noting.py:Net'!r}); p2pnode.__main__.main()"
+    )
+    subprocess.run([sys.executable, "-E", "-c", command], check=True, cwd=Path(p2pnode.__file__).parents[1])
+    assert notes.read_text() == "loaded"
