@@ -70,7 +70,7 @@ def train(way: str, size: str, length: str) -> None:
             for x, y in islice(loader, steps):
                 steps -= 1
                 optimizer.zero_grad()
-                cross_entropy(model(x), y).backward()
+                cross_entropy(model(x), y).backward()  # type: ignore[no-untyped-call]
                 optimizer.step()
 
 
