@@ -63,7 +63,7 @@ class _AbsentLearner:
     scripted, private, exchanged = True, None, ()
 
     def __init__(self, model: Vector) -> None:
-        self._model = model
+        self._model, self.length = model, len(model)
 
     @property
     def vector(self) -> torch.Tensor:
