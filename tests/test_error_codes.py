@@ -22,7 +22,7 @@ CODE = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*(\.[a-z0-9]+(-[a-z0-9]+)*)+")
 WITHOUT_REMEDY = """
     card.key-or-address-taken consent.declined data.damaged-file data.fewer-samples-than-nodes data.files-mismatched
     evidence.does-not-hold evidence.malformed home.exists home.in-use home.not-found
-    home.not-writable home.not-writable home.wrong-certificate invitation.invalid-reply key.damaged key.exists
+    home.not-writable home.wrong-certificate invitation.invalid-reply key.damaged key.exists
     key.not-ed25519 key.not-in-genesis key.unreadable node.index-out-of-range option.alpha-out-of-range
     option.table-count rule.needs-own-vector rule.negative-f rule.own-vector-not-found rule.too-few-vectors
     weights.pretrained-file-changed

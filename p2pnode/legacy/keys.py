@@ -42,8 +42,6 @@ def present_history(history: dict[str, Any]) -> dict[str, Any]:
             part["seconds"] = _renamed(part["seconds"], _PHASES)
         if "exchanges" in part:
             part["exchanges"] = [one and _renamed(one, _EXCHANGE) for one in part["exchanges"]]
-    for evaluation in history.get("measured") or ():
-        evaluation.setdefault("training_loss", None)
     final, measured = (history.get("scores") or {}).get("final"), history.get("measured")
     if final and measured and final["round"] < measured[-1]["step"] and (loss := (final["own"] or {}).get("loss")):
         # Earlier releases ended the curve with the score of the exported model, even if that was of an earlier round.

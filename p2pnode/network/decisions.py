@@ -17,19 +17,30 @@ async def fetch_decision(route: Route, tls: ssl.SSLContext, network: bytes) -> b
     Returns:
         None if the member knows none, does not answer, or does not know this node.
     """
-    return await fetch_from(route, tls, f"/v1/changes/{network.hex()}")
+    try:
+        return (await get(route, tls, f"/v1/changes/{network.hex()}", _TIMEOUT_S)).body
+    except Unreachable:
+        return None
 
 
 async def fetch_approved(route: Route, tls: ssl.SSLContext, prefix: str) -> bytes | None:
     """The encoded change that the member's owner approves, and whose hash begins so. The caller must check both."""
-    return await fetch_from(route, tls, f"/v1/approved/{prefix}")
+    try:
+        return (await get(route, tls, f"/v1/approved/{prefix}", _TIMEOUT_S)).body
+    except Unreachable:
+        return None
 
 
-async def fetch_from(route: Route, tls: ssl.SSLContext, path: str, certificate: bytes | None = None) -> bytes | None:
-    """The body that a member returns for a path, or None. With a `certificate`, only its owner may answer."""
+async def fetch_vouch(route: Route, certificate: bytes, tls: ssl.SSLContext, network: bytes) -> bytes | None:
+    """The encoded vouch with which a member left a network. It is not signed, so only that member may answer."""
+    return await fetch_from(route, certificate, tls, f"/v1/changes/{network.hex()}/vouch")
+
+
+async def fetch_from(route: Route, certificate: bytes, tls: ssl.SSLContext, path: str) -> bytes | None:
+    """The body that the member with this certificate returns for a path; None if it returns none."""
 
     def check(transport: asyncio.Transport) -> None:
-        if certificate is not None and certificate_of(transport) != certificate:
+        if certificate_of(transport) != certificate:
             raise LinkError("another member answers")
 
     try:

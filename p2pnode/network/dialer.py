@@ -11,12 +11,12 @@ import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import LinkError
 from p2pnode.monitoring.situation.advice import address_command
+from p2pnode.network.decisions import fetch_decision, fetch_from, fetch_vouch
 from p2pnode.network.discovery import Discovery
 from p2pnode.network.link import (
     CHANNELS,
@@ -25,6 +25,7 @@ from p2pnode.network.link import (
     UPGRADE_HEADERS,
     VECTORS,
     Link,
+    LinkCallbacks,
     ReadExactly,
     other_network,
     other_network_error,
@@ -33,11 +34,9 @@ from p2pnode.network.link import (
 )
 from p2pnode.network.relay.connect import HEAD_START_S, connect
 from p2pnode.network.relay.failures import HungUp, Unreachable, Way
+from p2pnode.network.routes import Routes
 from p2pnode.network.versions import WireVersions, announced_versions
 from p2pnode.protocols.header import PeerId
-
-if TYPE_CHECKING:
-    from p2pnode.network.mesh import Mesh
 
 _FIRST_PAUSE_S = 0.05
 """Pause before the second attempt; it doubles up to `reconnect_s`. The nodes of a network start in any order."""
@@ -60,21 +59,23 @@ class Dialer:
 
     def __init__(
         self,
-        mesh: Mesh,
+        me: PeerId,
         genesis: Genesis,
         config: NodeConfig,
         tls: ssl.SSLContext,
+        callbacks: LinkCallbacks,
         versions: WireVersions,
+        routes: Routes,
         discovery: Discovery,
     ) -> None:
-        self._routes = mesh.routes
+        self._routes = routes
         self._discovery = discovery
-        self._me = mesh.me
+        self._me = me
         self._genesis = genesis
         self._network = genesis.network
         self._config = config
         self._tls = tls
-        self._mesh = mesh
+        self._mesh = callbacks
         self._versions = versions
 
     async def maintain(self, peer: PeerId, is_answering: Callable[[], bool] = bool) -> None:
@@ -89,19 +90,19 @@ class Dialer:
         pause = _FIRST_PAUSE_S
         for _ in range(_HEAD_STARTS_MAX):
             await asyncio.sleep(head_start)
-            if peer > self._me or self._mesh.link(peer) is not None or not is_answering():
+            if peer > self._me or self._mesh.link_to(peer) is not None or not is_answering():
                 break
         while True:
-            if self._mesh.link(peer) is None and self._mesh.delegate.is_allowed(peer):
+            if self._mesh.link_to(peer) is None and self._mesh.is_allowed(peer):
                 try:
                     await self._discovery.reach(peer, partial(self._dial, peer))
                 except (OSError, LinkError) as error:
                     if isinstance(error, Unreachable):
                         self._routes.relent(peer)
-                    if self._mesh.link(peer) is None:
+                    if self._mesh.link_to(peer) is None:
                         reason = error if isinstance(error, Unreachable | HungUp) else str(error)
                         self._mesh.no_link(peer, reason or "the peer does not answer")
-            if (link := self._mesh.link(peer)) is not None:
+            if (link := self._mesh.link_to(peer)) is not None:
                 await link.down.wait()
                 self._routes.avoid(peer, link.relay)
                 await asyncio.sleep(head_start)
@@ -121,6 +122,19 @@ class Dialer:
             with suppress(OSError, LinkError):
                 await self._open(link.peer, ways)
             pause = min(2 * pause, _DIRECT_PAUSE_MAX_S)
+
+    async def ask_for_decision(self, peer: PeerId, network: bytes | None = None) -> bytes | None:
+        """See `Mesh.ask_for_decision`."""
+        return await fetch_decision(self._routes.to(peer), self._tls, network or self._network)
+
+    async def ask_for_vouch(self, peer: PeerId) -> bytes | None:
+        """See `Mesh.ask_for_vouch`."""
+        certificate = self._genesis.certificates_der[peer]
+        return await fetch_vouch(self._routes.to(peer), certificate, self._tls, self._network)
+
+    async def ask_for_relay(self, peer: PeerId) -> bytes | None:
+        """The member's offer of its relay; None if it serves none."""
+        return await fetch_from(self._routes.to(peer), self._genesis.certificates_der[peer], self._tls, "/v1/relay")
 
     async def _dial(self, peer: PeerId, address: str | None) -> None:
         """Open a link by the peer's route, or at another address that it has announced."""
@@ -144,7 +158,7 @@ class Dialer:
             link.close()
 
     def _is_needed(self, link: Link) -> bool:
-        present = self._mesh.link(link.peer)
+        present = self._mesh.link_to(link.peer)
         return present is None or (present.relay is not None and link.relay is None)
 
     def _check_member(self, peer: PeerId, transport: asyncio.Transport) -> None:
@@ -185,7 +199,7 @@ class Dialer:
             link.version = version
         if transport.is_closing():
             raise LinkError("the peer closed the connection")
-        if not self._mesh.delegate.is_allowed(link.peer):
+        if not self._mesh.is_allowed(link.peer):
             transport.abort()
             raise LinkError("the peer was banned during the handshake")
         link.attach(name, transport)
@@ -203,7 +217,7 @@ class Dialer:
         if (version := self._versions.common(versions)) is None:
             raise self._versions.refusal(versions)
         if (theirs := other_network(answer, network)) is not None:
-            self._mesh.delegate.in_other_network(peer, theirs)
+            self._mesh.in_other_network(peer, theirs)
             raise other_network_error(theirs, self._genesis)
         if answer != upgraded(network, versions):
             raise LinkError("the peer refused the link")

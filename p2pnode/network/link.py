@@ -10,6 +10,7 @@ import asyncio
 import re
 import socket
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol, cast
 
@@ -21,9 +22,10 @@ from p2pnode.errors import LinkError, WireError
 from p2pnode.network.channels import Channel, ControlChannel, IncomingVector, VectorChannel
 from p2pnode.network.codec import Heartbeat, WireMessage, decode, encode
 from p2pnode.network.health import stalls
+from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.health.liveness import SILENCE_S, Pulse, set_socket_options
 from p2pnode.network.rate_limits import PeerRateLimiter
-from p2pnode.network.relay.failures import HungUp
+from p2pnode.network.relay.failures import HungUp, Unreachable
 from p2pnode.network.versions import WireVersions
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
@@ -266,6 +268,40 @@ class Link:
         if self.plain_vectors and name == VECTORS and isinstance(failure, WireError):
             return LinkError(f"{failure}; without TLS anyone on the path may have changed it")
         return failure
+
+
+@dataclass(frozen=True, slots=True)
+class LinkCallbacks:
+    """What the dialer and the listener ask of the mesh.
+
+    Args:
+        new_link: makes a link to a peer, without channels.
+        established: takes over a link whose channels are both open.
+        identify: the member whose certificate the other end showed, None for a non-member.
+        is_allowed: whether a member is not banned.
+        log_once: logs a warning unless the same one was logged before.
+        no_link: logs and keeps why there is no link to a member: a text, the failure of each way, or a refusal.
+        in_other_network: learns of a member that names another network, and that network's hash. The member may have
+            missed a change of the network, or know one that this node missed.
+        decision_after: the encoded decision that ended a network, if this node knows it.
+        last_vouch: the encoded vouch with which this node left a network.
+        approved_change: the encoded change that the owner approves, by the first digits of its hash.
+        link_to: the link to a member, if it is up.
+        connectivity: what this node knows of the links of all members.
+    """
+
+    new_link: Callable[[PeerId], Link]
+    established: Callable[[Link], None]
+    identify: Callable[[asyncio.Transport], PeerId | None]
+    is_allowed: Callable[[PeerId], bool]
+    log_once: Callable[..., None]
+    no_link: Callable[[PeerId, str | Unreachable | HungUp], None]
+    in_other_network: Callable[[PeerId, bytes], None]
+    decision_after: Callable[[bytes], bytes | None]
+    last_vouch: Callable[[bytes], bytes | None]
+    approved_change: Callable[[str], bytes | None]
+    link_to: Callable[[PeerId], Link | None]
+    connectivity: Callable[[], Connectivity]
 
 
 class ReadExactly(asyncio.BufferedProtocol):

@@ -15,12 +15,12 @@ import socket
 import ssl
 import time
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Coroutine
 from contextlib import suppress
 from email.utils import formatdate
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.relay_url import RelayUrl
@@ -33,6 +33,7 @@ from p2pnode.network.link import (
     UPGRADE,
     VECTORS,
     Link,
+    LinkCallbacks,
     ReadExactly,
     other_network,
     other_network_error,
@@ -42,15 +43,15 @@ from p2pnode.network.link import (
 from p2pnode.network.rate_limits import ConnectionLimiter
 from p2pnode.network.relay.client import listen_at
 from p2pnode.network.relay.failures import Failure
-from p2pnode.network.relay.shared_port import TLS_HANDSHAKE, until_readable
+from p2pnode.network.routes import Routes
 from p2pnode.network.versions import WireVersions, announced_versions
 from p2pnode.protocols.header import PeerId
-from p2pnode.storage.proposals import approved_document
 
 if TYPE_CHECKING:
-    from p2pnode.network.mesh import Mesh
     from p2pnode.network.relay.server import Relay
 
+_TLS_HANDSHAKE = b"\x16"
+"""First byte of a TLS connection (RFC 8446, 5.1). A pair's secret never begins with it."""
 
 _HANDSHAKES_MAX = 64
 """Concurrent handshakes; more connections wait in the system's queue."""
@@ -99,19 +100,23 @@ def listen(address: str) -> socket.socket:
 class Listener:
     """Listens at the node's address and its relays, and makes links of the connections that members open.
 
-    `served` is the node's own relay, which shares its port.
+    `spawn` runs a coroutine as a task that the mesh cancels when it stops. `served` is the node's own relay, which
+    shares its port.
     """
 
     def __init__(
         self,
-        mesh: Mesh,
+        me: PeerId,
         genesis: Genesis,
         config: NodeConfig,
         tls: ssl.SSLContext,
+        callbacks: LinkCallbacks,
+        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
         versions: WireVersions,
-        served: Relay | None,
+        routes: Routes,
+        served: Relay | None = None,
     ) -> None:
-        self._routes = mesh.routes
+        self._routes = routes
         self._served = served
         self._serving: asyncio.Task[None] | None = None
         self._stopped = False
@@ -119,12 +124,13 @@ class Listener:
         self.relays: dict[RelayUrl, Failure | None] = {}
         """The relays at which the node listens, and why it is not registered at one."""
         self._keys = {bytes.fromhex(member.public_key): PeerId(i) for i, member in enumerate(genesis.members)}
-        self._me = mesh.me
+        self._me = me
         self._genesis = genesis
         self._network = genesis.network
         self._config = config
         self._tls = tls
-        self._mesh = mesh
+        self._mesh = callbacks
+        self._spawn = spawn
         self._versions = versions
         self._headers = peer_headers(self._network, versions)
         self._half_open: dict[tuple[PeerId, str], Link] = {}
@@ -146,7 +152,7 @@ class Listener:
             ) from error
         server.setblocking(False)
         if self._served is None:
-            self._mesh.spawn(self._accept(server))
+            self._spawn(self._accept(server))
         else:
             self._serving = asyncio.create_task(self._served.serve(server, self._beside_relay))
 
@@ -162,7 +168,7 @@ class Listener:
                 accept, welcome = partial(self._relayed, relay), partial(self._welcome, relay)
                 report = partial(self._report, relay)
                 routes, seconds = self._routes, self._config.handshake_s
-                self._mesh.spawn(listen_at(relay, routes.identity, accept, routes.room, welcome, report, seconds))
+                self._spawn(listen_at(relay, routes.identity, accept, routes.room, welcome, report, seconds))
 
     async def stop_relaying(self) -> None:
         """End the node's own relay, after `stop`."""
@@ -229,7 +235,7 @@ class Listener:
             self._delay(connection, host)
 
     def _begin_handshake(self, connection: socket.socket, host: str) -> asyncio.Task[None]:
-        self._handshakes.add(task := self._mesh.spawn(self._handshake(connection, host)))
+        self._handshakes.add(task := self._spawn(self._handshake(connection, host)))
         task.add_done_callback(self._handshakes.discard)
         return task
 
@@ -242,7 +248,7 @@ class Listener:
         return self._limiter.admits_source(f"{relay} {peer}", time.monotonic())
 
     def _relayed(self, relay: RelayUrl, connection: socket.socket, caller: bytes) -> None:
-        self._mesh.spawn(self._handshake(connection, str(relay), relay))
+        self._spawn(self._handshake(connection, str(relay), relay))
 
     def _report(self, relay: RelayUrl, failure: Failure | None) -> None:
         self.relays[relay] = failure
@@ -281,9 +287,14 @@ class Listener:
 
     async def _begins_with_tls(self, connection: socket.socket) -> bool:
         """Look at the first byte, and leave it to be read."""
-        async with asyncio.timeout(self._config.handshake_s):
-            await until_readable(connection)
-        return connection.recv(1, socket.MSG_PEEK) == TLS_HANDSHAKE
+        loop, readable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(connection, readable.set)
+        try:
+            async with asyncio.timeout(self._config.handshake_s):
+                await readable.wait()
+        finally:
+            loop.remove_reader(connection)
+        return connection.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE
 
     async def _accept_plain_vectors(self, connection: socket.socket) -> None:
         """Make a connection without TLS a vector channel if it sends the secret of a half-open link."""
@@ -303,7 +314,7 @@ class Listener:
     def _waiting_for_vectors(self, secret: bytes) -> tuple[PeerId, str] | None:
         for (peer, pair), link in self._half_open.items():
             if secrets.compare_digest(pair.encode(), secret):
-                return (peer, pair) if VECTORS not in link.channels and self._mesh.delegate.is_allowed(peer) else None
+                return (peer, pair) if VECTORS not in link.channels and self._mesh.is_allowed(peer) else None
         return None
 
     def _admit(self, transport: asyncio.Transport) -> bool:
@@ -313,7 +324,7 @@ class Listener:
         Answered requests go first, so that they never cost the member its link.
         """
         peer = self._mesh.identify(transport)
-        if peer is None or not self._mesh.delegate.is_allowed(peer):
+        if peer is None or not self._mesh.is_allowed(peer):
             name = "a non-member" if peer is None else self._genesis.members[peer].name
             self._mesh.log_once("connection refused", peer=name)
             return False
@@ -330,10 +341,10 @@ class Listener:
     ) -> HTTPStatus | bytes | None:
         """Make a connection the channel that it requests; else return the body, or the status of the error."""
         if (asked := _DECISION.match(request)) is not None:
-            kept = self._mesh.delegate.last_vouch if asked[2] else self._mesh.delegate.decision_after
+            kept = self._mesh.last_vouch if asked[2] else self._mesh.decision_after
             return kept(bytes.fromhex(asked[1].decode())) or HTTPStatus.NOT_FOUND
         if (asked := _APPROVED.match(request)) is not None:
-            return approved_document(self._mesh.home, asked[1].decode()) or HTTPStatus.NOT_FOUND
+            return self._mesh.approved_change(asked[1].decode()) or HTTPStatus.NOT_FOUND
         if request.startswith(_LINKS):
             return self._mesh.connectivity().model_dump_json().encode()
         if request.startswith(_RELAY):
@@ -350,7 +361,7 @@ class Listener:
             return HTTPStatus.UPGRADE_REQUIRED
         if (theirs := other_network(request, self._network)) is not None:
             self._mesh.no_link(peer, str(other_network_error(theirs, self._genesis)))
-            self._mesh.delegate.in_other_network(peer, theirs)
+            self._mesh.in_other_network(peer, theirs)
             return HTTPStatus.MISDIRECTED_REQUEST
         if peer == self._me:
             return HTTPStatus.FORBIDDEN

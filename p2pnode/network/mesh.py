@@ -24,11 +24,10 @@ from p2pnode.monitoring.situation.advice import if_moved, why_unlinked
 from p2pnode.monitoring.situation.state import Advice, Knowledge, PeerState, RunState
 from p2pnode.network.channels import IncomingVector
 from p2pnode.network.codec import Heartbeat, WireMessage, encode
-from p2pnode.network.decisions import fetch_decision, fetch_from
 from p2pnode.network.dialer import Dialer
 from p2pnode.network.discovery import Discovery
 from p2pnode.network.health.connectivity import Connectivity
-from p2pnode.network.link import CHANNELS, Delegate, Link
+from p2pnode.network.link import CHANNELS, Delegate, Link, LinkCallbacks
 from p2pnode.network.listener import Listener
 from p2pnode.network.own_address import foreign_address_in
 from p2pnode.network.rate_limits import PeerRateLimiter, allowance
@@ -39,6 +38,7 @@ from p2pnode.network.tls import client_context, server_context
 from p2pnode.network.versions import WIRE_VERSIONS
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
+from p2pnode.storage.proposals import approved_document
 
 if TYPE_CHECKING:
     from p2pnode.network.relay.server import Relay
@@ -83,24 +83,38 @@ class Mesh:
     ) -> None:
         self.me = me
         self.partials: PartialTransfers[IncomingVector] = partials if partials is not None else PartialTransfers()
-        self.home = home
+        self._home = home
         self._genesis = genesis
         self._last_read: object = None
         self._config = config
-        self.delegate = delegate
+        self._delegate = delegate
         self._log = log
         self._peers = [peer for peer in genesis.committee.members if peer != me]
         self._members = {der: PeerId(i) for i, der in enumerate(genesis.certificates_der)}
         allowed = allowance(genesis.resolved_recipe, genesis.committee, genesis.training.steps)
         self._limiters = {peer: PeerRateLimiter(allowed) for peer in genesis.committee.members}
         self._starts_until = time.monotonic() + _STARTING_S
+        callbacks = LinkCallbacks(
+            self._new_link,
+            self._established,
+            self._identify,
+            delegate.is_allowed,
+            self._log_once,
+            self._no_link,
+            delegate.in_other_network,
+            delegate.decision_after,
+            delegate.last_vouch,
+            lambda prefix: approved_document(home, prefix),
+            self.link,
+            self._connectivity,
+        )
         identity = identity or NodeKey.load(home.key)
-        self.routes = Routes(me, genesis, config, identity)
+        self._routes = routes = Routes(me, genesis, config, identity)
         self._discovery = Discovery(me, genesis, config, log)
-        self._tls = client_context(home, genesis, identity)
-        self._dialer = Dialer(self, genesis, config, self._tls, WIRE_VERSIONS, self._discovery)
+        tls = client_context(home, genesis, identity)
+        self._dialer = Dialer(me, genesis, config, tls, callbacks, WIRE_VERSIONS, routes, self._discovery)
         tls, served = server_context(home, genesis, identity), own_relay(home, genesis, config, identity)
-        self._listener = Listener(self, genesis, config, tls, WIRE_VERSIONS, served)
+        self._listener = Listener(me, genesis, config, tls, callbacks, self._spawn, WIRE_VERSIONS, routes, served)
         self._links: dict[PeerId, Link] = {}
         self._obstacles: dict[PeerId, Advice] = {}
         self._absent: set[PeerId] = set()
@@ -123,11 +137,11 @@ class Mesh:
         self._listener.register()
         await self._discovery.start()
         for peer in self._peers:
-            self.spawn(self._dialer.maintain(peer, self._listener.is_answering))
-        self.spawn(self._watch_links())
-        self.spawn(self._watch_addresses())
+            self._spawn(self._dialer.maintain(peer, self._listener.is_answering))
+        self._spawn(self._watch_links())
+        self._spawn(self._watch_addresses())
         if self._genesis.vectors != "plain":
-            self.spawn(self._seek_relays())
+            self._spawn(self._seek_relays())
 
     async def stop(self) -> None:
         """Stop listening, and close every link once its peer has read all messages; see `Link.leave`."""
@@ -229,14 +243,11 @@ class Mesh:
 
     async def ask_for_decision(self, peer: PeerId, network: bytes | None = None) -> bytes | None:
         """What a member knows of the end of a network, by default this one: an encoded decision, to be verified."""
-        return await fetch_decision(self.routes.to(peer), self._tls, network or self._genesis.network)
+        return await self._dialer.ask_for_decision(peer, network)
 
     async def ask_for_vouch(self, peer: PeerId) -> bytes | None:
-        """The encoded vouch with which a member has left this network. It is unsigned, so no other may answer."""
-        return await self._ask(peer, f"/v1/changes/{self._genesis.network.hex()}/vouch")
-
-    async def _ask(self, peer: PeerId, path: str) -> bytes | None:
-        return await fetch_from(self.routes.to(peer), self._tls, path, self._genesis.certificates_der[peer])
+        """The encoded vouch with which a member has left this network."""
+        return await self._dialer.ask_for_vouch(peer)
 
     def pause(self, peer: PeerId, paused: bool) -> None:
         """Stop or resume reading a member's messages."""
@@ -264,8 +275,7 @@ class Mesh:
         links = self._links.values() if to is None else filter(None, [self._links.get(to)])
         return [link for link in links if link.up]
 
-    def connectivity(self) -> Connectivity:
-        """Returns what this node knows of the links of all members."""
+    def _connectivity(self) -> Connectivity:
         return Connectivity.of({link.peer: link.unlinked for link in self._open_links(None)})
 
     async def _watch_links(self) -> None:
@@ -286,21 +296,21 @@ class Mesh:
                     if member not in self._genesis.members:
                         self._log.info("address corrected", member=member.name, address=member.where)
                 self._genesis = genesis
-                self.routes.follow(genesis)
+                self._routes.follow(genesis)
                 self._listener.register()
             foreign = await asyncio.to_thread(foreign_address_in, self._genesis, name)
             # A site behind a forwarded port must not get a warning at every start.
             if foreign is not None and foreign.is_in_own_subnet:
-                note = foreign.note_for_member(name, self.home.path)
-                self.log_once("wrong address", reason=note.message, code=note.code)
+                note = foreign.note_for_member(name, self._home.path)
+                self._log_once("wrong address", reason=note.message, code=note.code)
 
     def _corrected_genesis(self) -> Genesis | None:
         """Returns the home's genesis if it is that of this network, with other addresses or relays. It may block."""
         with suppress(OSError, ConfigError):
-            if (values := read_json(self.home.genesis)) != self._last_read:
+            if (values := read_json(self._home.genesis)) != self._last_read:
                 self._last_read = values
                 # Unlike `Genesis.load`, this imports no plug-in that another network's genesis may name.
-                stored = check(Genesis, values, self.home.genesis)
+                stored = check(Genesis, values, self._home.genesis)
                 if stored.network == self._genesis.network and stored.members != self._genesis.members:
                     return self._genesis.model_copy(update={"members": stored.members})
         return None
@@ -314,26 +324,26 @@ class Mesh:
         lacking: set[PeerId] = set()
         most = 0
         while True:
-            before, lacking = lacking, {p for p in self._peers if self.link(p) is None and self.delegate.is_allowed(p)}
+            before, lacking = lacking, {p for p in self._peers if self.link(p) is None and self._delegate.is_allowed(p)}
             links = self._open_links(None)
             are_opening, most = len(links) > most, max(most, len(links))
             for link in () if are_opening else links:
                 may_relay = self._genesis.members[link.peer].address is not None
                 if may_relay and asked.get(link.peer) is not link and (before & lacking) - link.unlinked:
                     asked[link.peer] = link
-                    self.spawn(self._ask_for_relay(link.peer))
+                    self._spawn(self._ask_for_relay(link.peer))
             await asyncio.sleep(_SEEK_RELAY_AFTER_S)
 
     async def _ask_for_relay(self, peer: PeerId) -> None:
-        if (offer := await self._ask(peer, "/v1/relay")) is not None:
-            self.routes.hear_offer(peer, offer)
+        if (offer := await self._dialer.ask_for_relay(peer)) is not None:
+            self._routes.hear_offer(peer, offer)
             self._listener.register()
 
-    def new_link(self, peer: PeerId) -> Link:
+    def _new_link(self, peer: PeerId) -> Link:
         plain = self._genesis.vectors == "plain"
-        return Link(peer, self.delegate, self._config, self._limiters[peer], self.partials, plain)
+        return Link(peer, self._delegate, self._config, self._limiters[peer], self.partials, plain)
 
-    def established(self, link: Link) -> None:
+    def _established(self, link: Link) -> None:
         """Replace the member's link by this one, and begin to read it."""
         old = self._links.get(link.peer)
         if old is not None:
@@ -344,29 +354,28 @@ class Mesh:
         self._links[link.peer], link.up_since = link, time.monotonic()
         if link.relay is not None:
             self._log.info("relayed", peer=self._genesis.members[link.peer].name, relay=str(link.relay))
-            self.spawn(self._dialer.prefer_direct(link))
+            self._spawn(self._dialer.prefer_direct(link))
         self._obstacles.pop(link.peer, None)
         self._absent.discard(link.peer)
         del self._hang_ups[link.peer]
-        self.delegate.connected(link.peer)
+        self._delegate.connected(link.peer)
         for channel in link.channels.values():
             channel.resume()
 
-    def identify(self, transport: asyncio.Transport) -> PeerId | None:
-        """Returns the member whose certificate the other end showed, or None for a non-member."""
+    def _identify(self, transport: asyncio.Transport) -> PeerId | None:
         return self._members.get(certificate_of(transport))
 
     def expect_late_starts(self) -> None:
         """For a while, a peer that does not listen yet causes no warning. The caller names such peers itself."""
         self._starts_until = max(self._starts_until, time.monotonic() + _STARTING_S)
 
-    def no_link(self, peer: PeerId, cause: str | Unreachable | HungUp) -> None:
+    def _no_link(self, peer: PeerId, cause: str | Unreachable | HungUp) -> None:
         """Records why an attempt to open a link has failed, and logs what the node makes of that."""
         before = self.obstacle(peer)
         last = cause.failures[-1] if isinstance(cause, Unreachable) and cause.failures else None
         remedy = "" if last is None or last.cause is Cause.BROKEN else last.remedy
         if last is not None and last.may_be_a_move:
-            remedy = if_moved(self.home.path, self._genesis.members[peer].name, remedy)
+            remedy = if_moved(self._home.path, self._genesis.members[peer].name, remedy)
         self._obstacles[peer] = Advice(str(cause), remedy)
         absent = last is not None and last.cause in (Cause.CLOSED, Cause.ABSENT)
         (self._absent.add if absent else self._absent.discard)(peer)
@@ -381,19 +390,17 @@ class Mesh:
         may_pass = (absent and time.monotonic() < self._starts_until) or isinstance(cause, HungUp)
         reason = str(why_unlinked(state, run))
         if not (run.is_over or state.finished) and (state.refuses or not may_pass):
-            self.log_once("no link yet", peer=state.name, reason=reason)
+            self._log_once("no link yet", peer=state.name, reason=reason)
         elif reason != before:
             self._log.info("no link yet", peer=state.name, reason=reason)
 
-    def log_once(self, event: str, **details: str) -> None:
-        """Logs a warning, unless the same one was logged before."""
+    def _log_once(self, event: str, **details: str) -> None:
         warning, logged = str(sorted(details.items())), self._warnings.setdefault(event, set())
         if warning not in logged and len(logged) < _WARNINGS_MAX:
             logged.add(warning)
             self._log.warning(event, **details)
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Runs a coroutine as a task that `stop` cancels."""
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -16,6 +16,7 @@ import uvloop
 from torch.nn.functional import mse_loss
 
 import p2pnode
+from p2pnode.arrays.series import Series
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.monitoring.history import History
@@ -48,8 +49,8 @@ PACKAGE = str(Path(p2pnode.__file__).parent)
 SHARED = (type, ModuleType, FunctionType, asyncio.AbstractEventLoop, asyncio.Future, LogBook)
 """These lead out of the node."""
 
-NOT_COUNTED = (*SHARED, type(lru_cache(len)), DurableSigner)
-"""A signer forgets by the clock, so that its count depends on the machine's speed. It has tests of its own."""
+NOT_COUNTED = (*SHARED, type(lru_cache(len)), DurableSigner, Series)
+"""A signer forgets by the clock, and a series thins itself whenever it is read. Each has its own tests."""
 
 
 def items_in(node):

@@ -74,7 +74,7 @@ BLOCKING = {
             "node.endings.last_status:LastStatus.save",
             "node.runtime.fault_log:FaultLog.save_scores_job",
             "node.runtime.tally:RunCounts.save",
-            "node.runtime.tally:_write",
+            "storage.json_records:write_json",
             "storage.checkpoint:Outbox._files",
             "storage.checkpoint:Outbox.flush",
             "storage.checkpoint:_write_sealed",

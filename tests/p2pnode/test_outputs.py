@@ -24,7 +24,7 @@ PACKAGE = Path(outputs.__file__).parents[1]
 MODULES = [import_module(one.name) for one in pkgutil.iter_modules(outputs.__path__, "p2pnode.outputs.")]
 TYPES = {one for module in MODULES for name, one in vars(module).items() if is_typeddict(one) and name[0] != "_"}
 
-OTHER_KEYS = {"Accept", "NO_PROXY", "no_proxy", "model_step", "node", "pid", "refused", "since", "stop_after"}
+OTHER_KEYS = {"Accept", "NO_PROXY", "no_proxy", "event", "model_step", "node", "pid", "refused", "since", "stop_after"}
 OTHER_KEYS |= {
     "attacks",
     "byzantine",

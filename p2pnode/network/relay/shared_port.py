@@ -6,9 +6,7 @@ import socket
 from p2pnode.network.relay.outbound import ALPN
 
 _GET = b"GET "
-TLS_HANDSHAKE = b"\x16"
-"""First byte of a TLS connection (RFC 8446, 5.1). The secret of a link's pair of channels never begins with it."""
-
+_TLS_HANDSHAKE = b"\x16"
 _RECORD_HEAD_BYTES, _RECORD_BYTES_MAX = 5, 2**14
 _OFFER = bytes([len(ALPN)]) + ALPN.encode()
 
@@ -18,19 +16,10 @@ _INCOMPLETE_S = 0.05
 
 def is_for_relay(first: bytes) -> bool | None:
     """Whether these first bytes are an HTTP request, or a TLS hello that offers HTTP; None if more must come."""
-    if not first.startswith(TLS_HANDSHAKE):
+    if not first.startswith(_TLS_HANDSHAKE):
         return None if len(first) < len(_GET) and _GET.startswith(first) else first.startswith(_GET)
     length = min(int.from_bytes(first[3:_RECORD_HEAD_BYTES]), _RECORD_BYTES_MAX)
     return None if len(first) < _RECORD_HEAD_BYTES + length else _OFFER in first[: _RECORD_HEAD_BYTES + length]
-
-
-async def until_readable(connection: socket.socket) -> None:
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(connection, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(connection)
 
 
 async def comes_for_relay(connection: socket.socket) -> bool:
@@ -39,7 +28,12 @@ async def comes_for_relay(connection: socket.socket) -> bool:
     Raises:
         OSError: if the connection ends before.
     """
-    await until_readable(connection)
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(connection, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(connection)
     while first := connection.recv(_RECORD_HEAD_BYTES + _RECORD_BYTES_MAX, socket.MSG_PEEK):
         if (verdict := is_for_relay(first)) is not None:
             return verdict

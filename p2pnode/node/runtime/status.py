@@ -91,8 +91,6 @@ class Result:
     last_step_at: float
     aggregated: dict[str, int]
     included: dict[str, int]
-    account: AccountJson | None = field(default=None, kw_only=True)
-    lowered: tuple[LoweredJson, ...] = field(default=(), kw_only=True)
     bytes_sent: int
     bytes_received: int
     peak_rss_mib: float
@@ -118,6 +116,8 @@ class Result:
     version: str = field(default=__version__, kw_only=True)
     scores: ScoresJson | None = field(default=None, kw_only=True)
     verdicts: tuple[ModelVerdict, ...] = field(default=(), kw_only=True)
+    account: AccountJson | None = field(default=None, kw_only=True)
+    lowered: tuple[LoweredJson, ...] = field(default=(), kw_only=True)
     logged: tuple[RunWarning, ...] = field(default=(), kw_only=True, repr=False, compare=False)
 
     @property

@@ -5,18 +5,41 @@ restores every link and restarts every honest node.
 """
 
 from collections.abc import Callable
-from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.simulation.speeds import draw_speeds
-
-if TYPE_CHECKING:
-    from p2pnode.testbed.simulation.network import SimulatedNetwork
+from p2pnode.testbed.simulation.scenario import Scenario
+from p2pnode.testbed.simulation.speeds import Speeds, draw_speeds
 
 HEAL_AT = 30.0
 """Virtual seconds until the network heals. A message takes one on average; other `Speeds` stretch all times."""
+
+
+class Adversary(Protocol):
+    """The operations of a simulated network that a schedule can use."""
+
+    scenario: Scenario
+    random: Random
+    newest_first: bool
+    speeds: Speeds
+    blocked: set[tuple[PeerId, PeerId]]
+
+    def others(self, me: PeerId) -> tuple[PeerId, ...]: ...
+
+    def at(self, time: float, action: Callable[..., None], *arguments: Any) -> None: ...  # noqa: ANN401
+
+    def let_through(self) -> None: ...
+
+    def sever(self, one: PeerId, other: PeerId) -> None: ...
+
+    def silence(self, one: PeerId, other: PeerId) -> None: ...
+
+    def connect(self, one: PeerId, other: PeerId) -> None: ...
+
+    def schedule_crash(self, member: PeerId) -> None: ...
+
+    def restart(self, member: PeerId, power_cut: bool = False) -> None: ...
 
 
 def _sometime(random: Random) -> float:
@@ -24,19 +47,19 @@ def _sometime(random: Random) -> float:
     return min(random.expovariate(0.2), HEAL_AT)
 
 
-def _random_honest(network: SimulatedNetwork) -> PeerId:
+def _random_honest(network: Adversary) -> PeerId:
     return network.random.choice(network.scenario.honest)
 
 
-def _undisturbed(network: SimulatedNetwork) -> None:
+def _undisturbed(network: Adversary) -> None:
     """Add no faults."""
 
 
-def _newest_first(network: SimulatedNetwork) -> None:
+def _newest_first(network: Adversary) -> None:
     network.newest_first = True
 
 
-def _starve_one(network: SimulatedNetwork) -> None:
+def _starve_one(network: Adversary) -> None:
     """Block all messages to one honest node, from it, or both."""
     victim, ways = _random_honest(network), network.random.choice(("to", "from", "both"))
     for peer in network.others(victim):
@@ -46,7 +69,15 @@ def _starve_one(network: SimulatedNetwork) -> None:
             network.blocked.add((victim, peer))
 
 
-def _partition(network: SimulatedNetwork, *, both_ways: bool = True) -> None:
+def _partition(network: Adversary) -> None:
+    _split(network, both_ways=True)
+
+
+def _one_way_partition(network: Adversary) -> None:
+    _split(network, both_ways=False)
+
+
+def _split(network: Adversary, *, both_ways: bool) -> None:
     """Block all messages from one group to the rest, and in both directions if `both_ways`."""
     random = network.random
     group = {peer for peer in network.scenario.committee.members if random.random() < 0.5}
@@ -60,7 +91,7 @@ def _partition(network: SimulatedNetwork, *, both_ways: bool = True) -> None:
     network.at(_sometime(random), split)
 
 
-def _swizzle_clog(network: SimulatedNetwork) -> None:
+def _swizzle_clog(network: Adversary) -> None:
     """Block random nodes one after another, and unblock them in another order."""
     random = network.random
     victims = random.sample(network.scenario.committee.members, random.randint(1, network.scenario.nodes))
@@ -82,7 +113,7 @@ def _swizzle_clog(network: SimulatedNetwork) -> None:
         network.at(random.uniform(began, HEAL_AT), unclog, victim)
 
 
-def _isolate_one(network: SimulatedNetwork) -> None:
+def _isolate_one(network: Adversary) -> None:
     """Cut all links of one honest node, and restore them later."""
     random, victim = network.random, _random_honest(network)
 
@@ -99,14 +130,14 @@ def _isolate_one(network: SimulatedNetwork) -> None:
     network.at(random.uniform(began, HEAL_AT), mend)
 
 
-def _crash(network: SimulatedNetwork) -> None:
+def _crash(network: Adversary) -> None:
     """Crash honest nodes between any two actions, and restart them."""
     random = network.random
     for _ in range(random.randint(1, 4)):
         _stop(network, _random_honest(network), _sometime(random))
 
 
-def _power_cut(network: SimulatedNetwork) -> None:
+def _power_cut(network: Adversary) -> None:
     """Stop one, several or all honest nodes at nearly the same time, and restart them one by one.
 
     In half of the runs their disks forget what was not durable.
@@ -118,12 +149,12 @@ def _power_cut(network: SimulatedNetwork) -> None:
         _stop(network, member, min(when + random.expovariate(10.0), HEAL_AT), power_cut)
 
 
-def _stop(network: SimulatedNetwork, member: PeerId, when: float, power_cut: bool = False) -> None:
+def _stop(network: Adversary, member: PeerId, when: float, power_cut: bool = False) -> None:
     network.at(when, network.schedule_crash, member)
     network.at(min(when + network.random.expovariate(0.5), HEAL_AT), network.restart, member, power_cut)
 
 
-def _half_open(network: SimulatedNetwork) -> None:
+def _half_open(network: Adversary) -> None:
     """Let links of one honest node lose everything without closing. In half of the runs its host reboots."""
     random, victim = network.random, _random_honest(network)
     when, peers, reboots = _sometime(random), network.others(victim), random.random() < 0.5
@@ -134,19 +165,19 @@ def _half_open(network: SimulatedNetwork) -> None:
         _stop(network, victim, when, power_cut=True)
 
 
-def _any_speed(network: SimulatedNetwork) -> None:
+def _any_speed(network: Adversary) -> None:
     """Let gradients and transfers take from milliseconds to minutes, with the faults of another schedule."""
     network.speeds = draw_speeds(network.random, network.scenario.committee.members)
     faults = (_undisturbed, _starve_one, _partition, _swizzle_clog, _isolate_one, _crash, _power_cut, _half_open)
     network.random.choice(faults)(network)
 
 
-SCHEDULES: dict[str, Callable[[SimulatedNetwork], None]] = {
+SCHEDULES: dict[str, Callable[[Adversary], None]] = {
     "random": _undisturbed,
     "newest-first": _newest_first,
     "starve-one": _starve_one,
     "partition": _partition,
-    "one-way-partition": partial(_partition, both_ways=False),
+    "one-way-partition": _one_way_partition,
     "swizzle-clog": _swizzle_clog,
     "isolate-one": _isolate_one,
     "crash": _crash,

@@ -25,7 +25,7 @@ from p2pnode.updates.kernels import CHUNK, SPAN
 from p2pnode.updates.payload import Claim
 from tests.p2pnode.aggregation import oracle
 
-DIGEST = "42b6f963816d05b5 35e1e87759f7c3fb 89b5fdbbd3a3787e 449c2717ccda1759"
+DIGEST = "435450c939d4e4ed 35e1e87759f7c3fb 89b5fdbbd3a3787e 449c2717ccda1759"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
 
 

@@ -35,7 +35,7 @@ async def test_crossing_attempts_leave_one_working_link(tmp_path, monkeypatch):
     async def dial(member):
         for _ in range(draws.randrange(6)):
             await asyncio.sleep(0)
-        await member.mesh._dialer._open(1 - member.me, member.mesh.routes.ways(1 - member.me))
+        await member.mesh._dialer._open(1 - member.me, member.mesh._routes.ways(1 - member.me))
 
     async with running(*members):
         for turn in range(1, 21):

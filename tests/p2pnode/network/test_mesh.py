@@ -30,7 +30,7 @@ from p2pnode.network import dialer, listener
 from p2pnode.network import link as link_module
 from p2pnode.network import mesh as mesh_module
 from p2pnode.network.codec import Done, Want, encode
-from p2pnode.network.decisions import fetch_from
+from p2pnode.network.decisions import fetch_vouch
 from p2pnode.network.link import Link, retransmissions
 from p2pnode.network.mesh import Mesh
 from p2pnode.network.own_address import ForeignAddress
@@ -553,8 +553,8 @@ async def test_member_with_another_genesis_gets_no_link_and_both_sides_say_why(t
         assert await b.mesh.ask_for_decision(a.me) == b"how it went on"
         assert await b.mesh.ask_for_decision(c.me) is None
         assert await b.mesh.ask_for_vouch(c.me) == b"of 2"
-        at_c, of_a = b.mesh.routes.to(c.me), genesis.certificates_der[a.me]
-        assert await fetch_from(at_c, b.mesh._tls, f"/v1/changes/{changed.network.hex()}/vouch", of_a) is None
+        at_c, of_a = b.mesh._routes.to(c.me), genesis.certificates_der[a.me]
+        assert await fetch_vouch(at_c, of_a, b.mesh._dialer._tls, changed.network) is None
 
 
 @on_both_loops

@@ -56,7 +56,7 @@ async def test_members_without_addresses_exchange_messages_vectors_and_requests(
             assert b.progress[0][:2] == b.vectors[0][:2]
             assert 0 < b.progress[0][2] < vector(1).nbytes
             assert (await a.mesh.ask_for_vouch(b.me), a.mesh.relay(b.me)) == (b"of 1", str(relay.url))
-            identity = a.mesh.routes.identity
+            identity = a.mesh._routes.identity
             there, absent = await asyncio.to_thread(probe_peers, a.home, a.genesis, identity, [1, 2], 10)
             assert (there.member, there.way.relay, absent.failures[0].cause) == (1, relay.url, Cause.ABSENT)
             assert "the peer is not there" in a.mesh.obstacle(c.me)
@@ -71,7 +71,7 @@ async def test_two_networks_share_a_relay_and_a_stranger_with_its_token_gets_no_
         async with running(*first, *second):
             await linked(*first)
             await linked(*second)
-            stranger, before = second[0].mesh.routes.identity, first[1].handshakes
+            stranger, before = second[0].mesh._routes.identity, first[1].handshakes
             (found,) = await asyncio.to_thread(probe_peers, second[0].home, first[0].genesis, stranger, [1], 10)
             assert (found.failures[0].cause, first[1].handshakes) == (Cause.DECLINED, before)
 
@@ -116,7 +116,7 @@ def test_plain_vectors_are_never_relayed(tmp_path, monkeypatch):
     monkeypatch.setenv("HTTPS_PROXY", "127.0.0.1:1")
     far = genesis.members[1].model_copy(update={"address": "peer.test:1"})
     member = Member(genesis.model_copy(update={"members": (genesis.members[0], far)}), homes[0])
-    assert [str(way) for way in member.mesh.routes.ways(1)] == ["peer.test:1"]
+    assert [str(way) for way in member.mesh._routes.ways(1)] == ["peer.test:1"]
     values = genesis.model_dump()
     values["members"][1]["relays"] = [f"ws://relay.test/{'t' * 24}"]
     with raises("conflict.vectors.relay", match="node1"):
@@ -198,7 +198,7 @@ def test_node_asks_for_relays_only_when_no_further_links_open(tmp_path, monkeypa
 
     monkeypatch.setattr(mesh, "asyncio", SimpleNamespace(sleep=open_a_link))
     monkeypatch.setattr(own, "_ask_for_relay", asked.append)
-    monkeypatch.setattr(own, "spawn", lambda _: None)
+    monkeypatch.setattr(own, "_spawn", lambda _: None)
     with pytest.raises(TimeoutError):
         asyncio.run(own._seek_relays())
     assert looks == [0, 0, 0, 0, 3, 3]

@@ -235,7 +235,7 @@ def test_closed_own_port_and_pairs_that_cannot_connect_are_named(network, monkey
 
     async def work():
         async with running(genesis, homes[1], homes[3], homes[4]) as peers:
-            await until(lambda: peers[0].mesh.connectivity().apart, "the heartbeats")
+            await until(lambda: peers[0].mesh._connectivity().apart, "the heartbeats")
             return [await asyncio.to_thread(examined, homes[index]) for index in (0, 2)]
 
     reachable, closed = (

@@ -78,7 +78,7 @@ def test_plan_with_overlap_says_whether_the_rounds_hide_the_exchange(call, monke
     assert re.search("overlap on; .* the rounds have enough", told("--link", "1Gbit", "--overlap"))
     assert "--overlap would save less" in told("--link", "1Gbit", "--recipe", "consensus", "--steps", 1)
     assert "on; it saves time only between machines" in told("--overlap")
-    assert "plan it with --recipe consensus" in told("--link", "1Mbit", "--byzantine", 0)
+    assert "hide a part of each exchange unasked" in told("--link", "1Mbit", "--byzantine", 0)
 
 
 def test_plan_takes_a_number_of_parameters_and_prints_no_exponents(call, monkeypatch):
@@ -89,8 +89,8 @@ def test_plan_takes_a_number_of_parameters_and_prints_no_exponents(call, monkeyp
     options = "plan", "--nodes", 100, "--byzantine", 33, "--recipe", "consensus", "--link", "1Gbit", "--parameters"
     plan = json.loads(call(*options, "1B", "--json")[1])
     assert (plan["parameters"], plan["devices"], plan["proposal"]) == (10**9, [], None)
-    assert plan["bytes"] == pytest.approx(99 * 0.52e9, rel=0.02), "a large model's updates have 4 bits"
-    for size, traffic in (("1B", "51 GB"), ("1T", "51 TB")):
+    assert plan["bytes"] == pytest.approx(99 * 0.25e9, rel=0.02), "a large model's updates have 2 bits"
+    for size, traffic in (("1B", "24.8 GB"), ("1T", "24.8 TB")):
         code, out, _ = call(*options, size)
         assert code == 0
         assert traffic in out

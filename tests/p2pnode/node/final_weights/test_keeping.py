@@ -85,6 +85,8 @@ def test_verdict_names_the_command_that_exports_the_best_model(tmp_path, call, r
         assert (default, "--kept 36` writes the last" in told) == (best, True)
     [run] = json.loads(call("runs", home.path, "--json")[1])["runs"]
     assert [one["step"] for one in run["kept"] if one["best"]] == [index.best]
+    for file in home.kept.glob("*.safetensors"):
+        file.unlink()
     for step in (2, 3, 5):
         model_file(home, step).write_bytes(b"weights")
     digest = file_digest(model_file(home, 2))
