@@ -14,7 +14,7 @@ from benchmarks.overhead.large_model import forecast
 from benchmarks.overhead.loops import testnet
 from benchmarks.support.home_size import home_sizes
 from p2pnode.cli.options import one_of
-from p2pnode.config.consensus import CODECS
+from p2pnode.config.consensus import CODECS, DEFAULT_CODEC
 from p2pnode.config.round_settings import Consensus
 from p2pnode.config.site.home import Home
 from p2pnode.protocols.rounds.transfers.retention import HOME_MODELS
@@ -39,7 +39,7 @@ class Row:
 
 @app.command()
 def disk(
-    codec: Annotated[str, typer.Option(help=f"One of {', '.join(CODECS)}.")] = "int2",
+    codec: Annotated[str, typer.Option(help=f"One of {', '.join(CODECS)}.")] = DEFAULT_CODEC,
     nodes: Annotated[int, typer.Option(min=1, help="Members.")] = 5,
     rounds: Annotated[int, typer.Option(min=1, help="Rounds of the network.")] = 100,
     fit: Annotated[bool, typer.Option("--fit", help="Train by p2pnode.fit, whose checkpoints hold AdamW.")] = False,

@@ -20,7 +20,7 @@ import typer
 from benchmarks.app import AsJson, Quick, app, report, tracked
 from p2pnode.aggregation.kernels import threads as pool
 from p2pnode.arrays.vectors import digest_of_parts
-from p2pnode.config.consensus import CODECS
+from p2pnode.config.consensus import CODECS, DEFAULT_CODEC
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.defence.stages.fold import Fold
@@ -130,7 +130,7 @@ def measure(length: int, updates: int, codec: str, threads: int, rounds: int) ->
 def passes(
     parameters: Annotated[int | None, typer.Option(min=8, help="Of the model. Default: 100 million.")] = None,
     updates: Annotated[int, typer.Option(min=2, help="In a round, with the site's own.")] = 5,
-    codec: Annotated[str, typer.Option(help=f"Of the updates: {', '.join(CODECS)}.")] = "int2",
+    codec: Annotated[str, typer.Option(help=f"Of the updates: {', '.join(CODECS)}.")] = DEFAULT_CODEC,
     threads: Annotated[int, typer.Option(min=1, help="To compare with one thread.")] = 2,
     rounds: Annotated[int | None, typer.Option(min=1, help="With each number of threads.")] = None,
     quick: Quick = False,

@@ -218,7 +218,7 @@ class SimulatedNetwork:
         """Returns the time of a node's job, or of a transfer between two nodes, under the schedule."""
         return seconds if self._rushing.isdisjoint(members) else seconds / RUSH
 
-    # What the schedules use.
+    # The interface for schedules: `p2pnode.testbed.simulation.schedules.Adversary`.
 
     def at(self, time: float, action: Callable[..., None], *arguments: Any) -> None:  # noqa: ANN401
         """Schedule an action at a virtual time."""
