@@ -14,6 +14,9 @@ from p2pnode.training.overlap import NO_OVERLAP, RUNNING, Overlap, Progress
 from p2pnode.training.parameters.flat_model import FlatModel
 from p2pnode.training.parameters.transfers import Scaling
 
+_PARTS = 8
+"""θ goes to the device in so many parts."""
+
 
 def drop_drift(progress: Tensor, drift: Tensor) -> None:
     """Removes from `progress` its component along a site's `drift` w − θ, if that is positive, and at most that drift.
@@ -53,8 +56,8 @@ class RunAhead(Progress):
         self._running: Future[None] | None = None
         self._thread_id: int | None = None
         self._halted = Event()
-        self._pruned: list[Tensor] = []
-        """These mark the weights that the steps have set to zero. Adding their progress to θ would miss that zero."""
+        self._pruned: list[tuple[Tensor, Tensor]] = []
+        """Masks of the live weights that the steps have set to zero. θ plus their progress would not be zero."""
         self.taken = 0
         """Steps since `hand_over`. After the first, the optimizer's saved state stands still."""
 
@@ -72,7 +75,7 @@ class RunAhead(Progress):
         self.add_update(base, into, t, scaling, parts=1)
 
     def halt(self) -> None:
-        """End the steps after the present one, and set them aside."""
+        """End the steps after the present one, and set them aside. The caller must then overwrite the live weights."""
         self._halted.set()
         error, self._running = None if self._running is None else self._running.exception(), None
         if error is not None and not isinstance(error, Interrupted):
@@ -85,12 +88,14 @@ class RunAhead(Progress):
                     "check_same_thread=False"
                 )
         if self.phase in RUNNING:
-            self._pruned = [(now == 0) & (before != 0) for now, before in zip(self._live, self.kept, strict=True)]
-        drift = None
-        if self.outcome is not None:
-            drift = self.kept[0] - self.outcome.to(self.kept[0].device)
+            marked = ((now, (now == 0) & (before != 0)) for now, before in zip(self._live, self.kept, strict=True))
+            self._pruned = [(weights, zeros) for weights, zeros in marked if zeros.any()]
+        outcome = self.outcome
         self.set_aside(self._live)
-        if drift is not None:
+        if outcome is not None:
+            drift = self._live[0].detach().sub_(self.kept[0])  # Another vector might not fit on the device.
+            for part, common in zip(drift.chunk(_PARTS), outcome.chunk(_PARTS), strict=True):
+                part.sub_(common.to(part.device))
             drop_drift(self.kept[0], drift)
 
     def resume(self, t: int) -> int:
@@ -99,7 +104,7 @@ class RunAhead(Progress):
         pruned, self._pruned = self._pruned, []
         if not self.put_back(self._live, t):
             return 0
-        for weights, zeros in zip(self._live, pruned, strict=True):
+        for weights, zeros in pruned:
             weights.masked_fill_(zeros, 0)
         self._model.refresh()
         return self.taken

@@ -750,8 +750,8 @@ class Trainer:
         """
         theta = torch.cat([state[name] for name in ("model", "personal") if name in state])
         require_like(theta, self._model.vector)
+        self._halt()
         if self._ahead is not None:
-            self._ahead.halt()
             self._ahead.drop()
         self._optimiser.restore(state)
         self._constants.restore(state, *(model.module for model in (self._model, *self._copies)))

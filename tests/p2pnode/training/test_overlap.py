@@ -9,7 +9,7 @@ from torch import nn
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
-from p2pnode.errors import NonFinite
+from p2pnode.errors import NonFinite, ShapeMismatch
 from p2pnode.loop.background.learner import LoopLearner
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
@@ -146,6 +146,14 @@ def test_trainer_drops_its_progress_along_an_update_that_the_outcome_has_refused
     trainer.overlap(None)
     assert update.any()
     assert abs(torch.cosine_similarity(update, refused, 0)) < 0.01
+
+
+def test_refused_state_leaves_a_trainer_that_ran_ahead_at_the_outcome(digits):
+    trainer, gradients = a_trainer(digits)
+    trainer.adopt(theta := a_round(trainer, gradients, 0, trainer.vector))
+    with pytest.raises(ShapeMismatch):
+        trainer.restore({"model": theta, "momentum": torch.zeros(3)})
+    assert torch.equal(trainer.vector, theta)
 
 
 def test_weights_that_are_pruned_during_the_exchange_stay_zero_on_top_of_another_outcome(digits):
