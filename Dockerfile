@@ -20,6 +20,8 @@ COPY constraints.txt ./
 
 FROM $BASE AS runtime
 RUN useradd --uid 10001 --home-dir /home/node --create-home --shell /usr/sbin/nologin node
+# Python's official images have no bytecode of the standard library, so each start would compile its modules again.
+RUN python -m compileall -q -x '/(site-packages|test|idlelib)/' "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 # Nothing but the home is written to, so nothing is compiled or cached elsewhere.
 ENV PATH=/opt/p2pnode/bin:$PATH PYTHONDONTWRITEBYTECODE=1
 USER node

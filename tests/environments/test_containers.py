@@ -126,7 +126,7 @@ def test_image_has_valid_bytecode(engine, image):
     done = run_in(engine, image, "-vc", "import p2pnode.cli.operate.relay", options=["--entrypoint=python"])
     assert done.returncode == 0, done.stderr
     assert "matches /opt/p2pnode/" in done.stderr
-    assert re.findall("bytecode is stale for .*", done.stderr) == []
+    assert re.findall(r"^# code object from .*\.py$", done.stderr, re.MULTILINE) == []
 
 
 def test_relay_image_is_small(engine):
