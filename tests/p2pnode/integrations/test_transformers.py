@@ -235,7 +235,7 @@ def test_own_model_leaves_the_checkpoints_of_the_joint_training(tmp_path, capsys
 
     def train():
         options = {"eval_strategy": "epoch", "save_strategy": strategy, "metric_for_best_model": "loss"}
-        arguments = TrainingArguments(tmp_path / "out", learning_rate=0.01, use_cpu=True, **options)
+        arguments = TrainingArguments(tmp_path / "out", learning_rate=0.01, use_cpu=True, report_to="none", **options)
         Trainer(copy.deepcopy(first), arguments, None, data, data, callbacks=[P2PNodeCallback(home.path)]).train()
 
     def checkpoints():
