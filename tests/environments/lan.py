@@ -112,12 +112,13 @@ class Machine:
 
     def status(self, wanted):
         """Returns the status of the machine's dashboard, once it is as wanted."""
+        url, logs = f"{DASHBOARD}/status", "docker compose -f compose.lan.yaml logs --tail 60"
 
         def found():
-            status = self.get(f"{DASHBOARD}/status")
+            status = self.get(url)
             return status if isinstance(status, dict) and wanted(status) else None
 
-        return wait_until(found, lambda: self.run("docker compose -f compose.lan.yaml logs --tail 60"))
+        return wait_until(found, lambda: f"{self.get(url)}\n{self.run(logs)}")
 
 
 def has_finished(status):
