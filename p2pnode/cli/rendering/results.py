@@ -53,14 +53,15 @@ def audits(result: AuditsJson) -> Table:
     return table
 
 
-def findings(found: Sequence[FindingJson]) -> Table:
-    """What `doctor` found."""
-    table = Table(show_header=False, box=None)
+def findings(found: Sequence[FindingJson]) -> Text:
+    """What `doctor` found. Each finding stays on one line, so that the command in its remedy can be copied."""
+    width, lines = max((len(finding["check"]) for finding in found), default=0), []
     for finding in found:
         style = {"good": "green", "note": "yellow", "bad": "bold red"}[finding["verdict"]]
         code = f" [{finding['code']}]" if "." in finding["code"] else ""  # else the check's name is the code
-        table.add_row(Text(finding["verdict"], style), finding["check"], Text(finding["message"] + code))
-    return table
+        rest = f"  {finding['check']:{width}}  {finding['message']}{code}"
+        lines.append(Text.assemble((f"{finding['verdict']:4}", style), rest))
+    return Text("\n").join(lines)
 
 
 def simulation(result: SweepJson) -> Table:

@@ -29,7 +29,8 @@ def test_doctor_sets_the_exit_code(call, tmp_path):
     Home(home).key.chmod(0o644)
     code, out, _ = call("doctor", home, "--patience", 0.2)
     assert code == 1
-    assert "chmod 600" in out
+    assert f"chmod 600 {Home(home).key}" in out
+    assert {line.split()[0] for line in out.splitlines()} == {"good", "note", "bad"}, "no command is broken"
 
 
 @pytest.mark.usefixtures("settings")
