@@ -2,6 +2,7 @@
 
 import asyncio
 import ssl
+from collections.abc import Callable
 
 from p2pnode.errors import LinkError
 from p2pnode.network.relay.connect import Route
@@ -17,18 +18,12 @@ async def fetch_decision(route: Route, tls: ssl.SSLContext, network: bytes) -> b
     Returns:
         None if the member knows none, does not answer, or does not know this node.
     """
-    try:
-        return (await get(route, tls, f"/v1/changes/{network.hex()}", _TIMEOUT_S)).body
-    except Unreachable:
-        return None
+    return await _fetch(route, tls, f"/v1/changes/{network.hex()}")
 
 
 async def fetch_approved(route: Route, tls: ssl.SSLContext, prefix: str) -> bytes | None:
     """The encoded change that the member's owner approves, and whose hash begins so. The caller must check both."""
-    try:
-        return (await get(route, tls, f"/v1/approved/{prefix}", _TIMEOUT_S)).body
-    except Unreachable:
-        return None
+    return await _fetch(route, tls, f"/v1/approved/{prefix}")
 
 
 async def fetch_vouch(route: Route, certificate: bytes, tls: ssl.SSLContext, network: bytes) -> bytes | None:
@@ -43,6 +38,12 @@ async def fetch_from(route: Route, certificate: bytes, tls: ssl.SSLContext, path
         if certificate_of(transport) != certificate:
             raise LinkError("another member answers")
 
+    return await _fetch(route, tls, path, check)
+
+
+async def _fetch(
+    route: Route, tls: ssl.SSLContext, path: str, check: Callable[[asyncio.Transport], None] | None = None
+) -> bytes | None:
     try:
         return (await get(route, tls, path, _TIMEOUT_S, check)).body
     except Unreachable:
