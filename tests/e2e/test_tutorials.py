@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2pnode.testbed.testnet.testnet import free_ports
-from tests.quotations import assert_quoted, form
+from tests.quotations import assert_quoted, stale_lines
 from tests.test_docs import ROOT, tokens
 
 pytestmark = pytest.mark.long
@@ -67,7 +67,7 @@ def follow(page, folder):
             output = done.stdout + done.stderr
             printed += output
             assert done.returncode == 0, f"{line}\n{output}"
-            assert [one for one in shown if form(one) not in form(output)] == [], f"{line}\n{output}"
+            assert stale_lines("\n".join(shown), output) == [], f"{line}\n{output}"
             for promised in _ACCURACY.findall("\n".join(shown)):
                 assert float(_ACCURACY.search(output)[1]) == pytest.approx(float(promised), abs=0.1), line
         assert [process.wait(PATIENCE_S) for process in background] == [0] * len(background)
