@@ -18,7 +18,7 @@ from p2pnode.aggregation.rules import coordinate
 EPS = torch.finfo(torch.float32).eps
 TINY = 1e-45
 MAX = torch.finfo(torch.float32).max
-SIZES = [*range(1, 11), 26, 64, 128]
+SIZES = [*range(1, 11), 26, dispatch.GPU_ROWS_MAX]
 COLUMNS = 11
 """Columns of each kind of input. All kinds together fit into one block, and the interpreter's time is per block."""
 
