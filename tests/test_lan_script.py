@@ -20,6 +20,10 @@ BUILT_FROM = "Dockerfile", ".dockerignore", "constraints.txt", "pyproject.toml",
 DOCKER = """#!/bin/sh
 printf '%s\\n' "$*" >> calls
 case "$*" in
+  *" -T "*) ;;
+  compose*" run "* | compose*" exec "*) [ -t 0 ] || [ ! -t 1 ] || exit 1 ;; # "the input device is not a TTY"
+esac
+case "$*" in
   *" config --format json") cat settings.json ;;
   *chown*) ls home ;;
   *" gather") cat gathered ;;
@@ -58,14 +62,15 @@ def clone(tmp_path):
     return tmp_path
 
 
-def lan(clone, *words, folder="files", user="0:0"):
+def lan(clone, *words, folder="files", user="0:0", stdin=subprocess.DEVNULL, stdout=subprocess.PIPE):
     """Runs the script with these settings of Compose, which doubles a dollar sign and escapes `&`."""
     bind = {"type": "bind", "source": str(clone / folder).replace("$", "$$"), "target": "/files"}
     node = {"user": user, "volumes": [{"source": "home", "target": "/home/node"}, bind]}
     (clone / "settings.json").write_text(json.dumps({"services": {"node": node}}, indent=2).replace("&", "\\u0026"))
     (clone / "calls").write_text("")
     environment = {"PATH": f"{clone / 'bin'}:{os.environ['PATH']}"}
-    done = subprocess.run([clone / "scripts/lan", *words], env=environment, capture_output=True, text=True, check=False)
+    streams = {"stdin": stdin, "stdout": stdout, "stderr": subprocess.PIPE}
+    done = subprocess.run([clone / "scripts/lan", *words], env=environment, text=True, check=False, **streams)
     return done.returncode, done.stderr
 
 
@@ -212,3 +217,16 @@ def test_script_explains_the_paths_and_commands_of_messages(clone):
     run_node(clone, TRAINING)
     assert lan(clone, "p2pnode", "members", "approve", HOME, "12ab") == (0, "")
     assert actions(clone) == [f"members approve {HOME} 12ab"]
+
+
+@pytest.mark.parametrize("is_typed", [True, False])
+@pytest.mark.parametrize("words", [["start", "--", "python", "train.py"], ["status"], ["show", "result.json"]])
+@pytest.mark.parametrize("node_runs", [True, False])
+def test_command_runs_at_a_terminal_whatever_its_input_is(clone, node_runs, words, is_typed):
+    run_node(clone, FINISHED)
+    if not node_runs:
+        (clone / "node").write_text("")
+    screen, terminal = os.openpty()
+    with os.fdopen(screen), os.fdopen(terminal):
+        code, said = lan(clone, *words, stdin=terminal if is_typed else subprocess.DEVNULL, stdout=terminal)
+    assert code == 0, said
