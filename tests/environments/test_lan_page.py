@@ -336,7 +336,7 @@ def second(machines, studied):
     (studied[machines["d"]] / "train.py").write_text(SCRIPT.replace('"model.pt"', '"missing/model.pt"'))
     first, *others = machines.values()
     proposing = first.start(PROPOSE, ANSWERS)
-    proposing.shows(f"`{APPROVE.strip()}`")
+    proposing.shows(f"`{APPROVE.strip().replace('scripts/lan', 'p2pnode')} HOME`")
     print(*all_end([proposing, *(machine.start(APPROVE, ANSWERS) for machine in others)]), sep="====\n")
     first.status(lambda status: status["step"] >= 3)
     return machines
