@@ -230,3 +230,5 @@ def test_command_runs_at_a_terminal_whatever_its_input_is(clone, node_runs, word
     with os.fdopen(screen), os.fdopen(terminal):
         code, said = lan(clone, *words, stdin=terminal if is_typed else subprocess.DEVNULL, stdout=terminal)
     assert code == 0, said
+    *_, call = (line for line in (clone / "calls").read_text().splitlines() if f" {HOME}" in line and "compose" in line)
+    assert (" -T " in call) == (not is_typed or "--" in words), "a user's answers need the terminal"
