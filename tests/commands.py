@@ -11,7 +11,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from tests.startup.warm_start import NETWORK, Fork
 
 PATIENCE_S = 120.0
-"""Only a failing test waits so long."""
+"""Only a command that hangs prints nothing for so long."""
+
+LONGEST_S = 800.0
+"""The limit for a command that keeps printing. A busy machine may slow it twentyfold. pytest gives up at 900 s."""
 
 
 class Keyboard(io.StringIO):
@@ -63,9 +66,13 @@ class Command:
         self._until(lambda: self.code is not None)
 
     def _until(self, true, patience_s=None):
-        deadline = time.monotonic() + (patience_s or PATIENCE_S)
+        began = heard_at = time.monotonic()
+        heard = 0
         while not true():
-            assert time.monotonic() < deadline, self.out + self.err
+            now, printed = time.monotonic(), sum(self._stem.with_suffix(end).stat().st_size for end in (".out", ".err"))
+            if printed > heard:
+                heard, heard_at = printed, now
+            assert now < min(heard_at + (patience_s or PATIENCE_S), began + LONGEST_S), self.out + self.err
             time.sleep(0.02)
 
 

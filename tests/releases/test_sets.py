@@ -13,16 +13,13 @@ pytestmark = pytest.mark.long
 LOSSES = [0.07965, 0.08274, 0.08181, 0.08507]
 """The losses without `a` to `d` when 5cfcf9a7 resumes the set."""
 
-SET_PATIENCE_S = 280.0
-"""Four nodes take four runs. That needs 17 s on two idle cores, and over two minutes beside other work."""
-
 
 @pytest.mark.parametrize("release", ["5cfcf9a7"])
 def test_set_resumes_in_its_second_run_and_becomes_complete(homes, frozen, forks, call):
     """The members use Adam and gradient weighting. `verify-model` accepts only a complete set."""
     with forks.within(Path.cwd()) as start:
         for node in [start("run", home.path, module="tests.full_rounds") for home in homes]:
-            node.ends(patience_s=SET_PATIENCE_S)
+            node.ends()
     for home in homes:
         events = [json.loads(line) for line in home.log.read_text().splitlines()]
         assert "file unusable" not in {one["event"] for one in events}
