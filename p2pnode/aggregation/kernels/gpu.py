@@ -1,10 +1,10 @@
 """Rules of `coordinate` for vectors on a GPU, each in one pass over memory, which reading n·d numbers limits.
 
-Each takes (n, d) vectors, 1 ≤ n ≤ 128, float32 or bfloat16, finite, with any strides. It returns (d,) of the same
-dtype and device: finite, and within the range of the averaged values.
+Each takes (n, d) vectors, 1 ≤ n ≤ `dispatch.GPU_ROWS_MAX`, float32 or bfloat16, finite, with any strides. It returns
+(d,) of the same dtype and device: finite, and within the range of the averaged values.
 
 Triton compiles the kernels, in `triton`, at first use for each n, f and dtype, and caches them on disk. That takes
-about a second up to n = 26, ten at n = 64 and minutes at n = 128.
+about a second up to n = 26, and ten at n = 64. A larger n would take minutes.
 """
 
 import warnings
