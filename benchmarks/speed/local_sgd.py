@@ -31,7 +31,7 @@ from p2pnode.training.tasks.user_task import defaults_of
 
 NODES = 5
 ROUNDS, WIDE_ROUNDS, QUICK_ROUNDS = 12, 6, 2
-OVERLAP, WHOLE = "consensus --overlap", "trimmed --codec float32"
+OVERLAP, WHOLE = " --overlap", "trimmed --codec float32"
 
 _WIDE_TASK = "benchmarks.support.wide_task:task"
 _SEARCHED_ROUNDS = (6, 8, 10, 12, 16, 24, 32, 64)
@@ -87,7 +87,8 @@ def local_sgd(
         if hosts is not None:
             peers = {"torch, channels last, float16": replace(run, channels_last=True, wire="float16")}
         peers = {name: peer for name, peer in peers.items() if peer.channels_last or name not in names(skip)}
-        systems = [*peers, "consensus", *[OVERLAP] * (local_steps > 1), "trimmed", WHOLE]
+        variants = ["", OVERLAP] if local_steps > 1 else [""]
+        systems = [*peers, *(recipe + variant for recipe in ("consensus", "trimmed") for variant in variants), WHOLE]
         systems = [system for system in systems if system not in names(skip)]
         taken: dict[str, list[float]] = {system: [] for system in systems}
         costs, learned = {}, {}
@@ -115,9 +116,9 @@ def _run_nodes(system: str, run: Run, rounds: int, hosts: NetnsProvider | None) 
     """Returns the testnet's summary, the mean seconds of a round, and its other costs."""
     f, source = (run.world - 1) // 4, None if run.task in TASKS else run.task
     training = {"task": defaults_of(run.task).name, "steps": rounds, "local_batch": run.batch}
-    recipe = {"name": system.split()[0], "local_steps": run.local_steps, "overlap": system == OVERLAP}
+    recipe = {"name": system.split()[0], "local_steps": run.local_steps, "overlap": system.endswith(OVERLAP)}
     is_large = run.task != "digits"  # That model is too small for a codec.
-    if is_chained := system == "trimmed" and is_large:
+    if is_chained := system.removesuffix(OVERLAP) == "trimmed" and is_large:
         recipe["codec"] = shortest_codec(f)
     elif recipe["name"] == "consensus":
         recipe["codec"] = DEFAULT_CODEC if is_large else "float32"

@@ -39,7 +39,7 @@ LOCAL_MOMENTUM_MAX = 0.9
 
 
 def resolve_consensus(
-    local_steps: int, codec: str | None, outer_lr: float | None, outer_momentum: float | None, overlap: bool = False
+    local_steps: int, codec: str | None, outer_lr: float | None, outer_momentum: float | None
 ) -> Consensus:
     """The settings, with defaults for those that are None.
 
@@ -52,7 +52,7 @@ def resolve_consensus(
     if outer_lr is None:
         outer_lr = default.outer_lr if outer_momentum else 1.0
     codec = default.codec if codec is None else require_known("codec", codec, CODECS)
-    return Consensus(codec, outer_lr, outer_momentum, overlap=overlap)
+    return Consensus(codec, outer_lr, outer_momentum)
 
 
 def resolve_patience(patience: float | None, patience_max: float | None) -> tuple[float, float]:

@@ -613,16 +613,11 @@ class Genesis(NetworkFields):
         return genesis
 
 
-def is_local(member: Member) -> bool:
-    """Whether only the member's own machine can reach it."""
-    places = [member.address, *(RelayUrl.parse(url).address for url in member.relays)]
-    return all(place is None or is_loopback(place) for place in places)
-
-
 def loopback_among_remote(genesis: Genesis) -> list[Member]:
     """The members that only their own machine can reach, if others are elsewhere."""
-    local = [*filter(is_local, genesis.members)]
-    return [] if len(local) == len(genesis.members) else local
+    places = [[one.address, *(RelayUrl.parse(url).address for url in one.relays)] for one in genesis.members]
+    local = [all(place is None or is_loopback(place) for place in own) for own in places]
+    return [] if all(local) else [member for member, only in zip(genesis.members, local, strict=True) if only]
 
 
 def _require_opening_round(genesis: Genesis) -> None:

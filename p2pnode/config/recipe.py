@@ -94,6 +94,7 @@ class Recipe:
         consensus: None for the asynchronous recipes. Else a step is a round on one common model.
         patience_max_s: in long steps or rounds, the patience grows up to this.
         codec: that of the differences in which the proposals of `trimmed` travel; None if they travel whole.
+        overlap: whether a site goes on training during its exchanges; see `p2pnode.training.overlap`.
     """
 
     name: str
@@ -110,6 +111,7 @@ class Recipe:
     consensus: Consensus | None = None
     patience_max_s: float = 0.0
     codec: str | None = None
+    overlap: bool = False
 
     @property
     def dtype(self) -> int:
@@ -157,9 +159,11 @@ class Recipe:
         return [exchange.what for exchange in self.exchanges] == ["model"] and not self.preconditioned
 
     @property
-    def may_overlap(self) -> bool:
-        """Whether a site of `trimmed` may train on during an exchange, if its link is slow."""
-        return self.name == "trimmed" and self.local_steps > 1 and self.slices == 1
+    def steps_ahead(self) -> int:
+        """The most local steps that a site takes during an exchange."""
+        if not self.overlap:
+            return 0
+        return self.local_steps // 2 if self.consensus is None else self.local_steps - 1
 
     @property
     def retained_steps(self) -> int:
@@ -294,7 +298,7 @@ def build_recipe(
         if guarded:
             require_quorums(committee)
         patience_s, patience_max_s = resolve_patience(chosen.patience, chosen.patience_max)
-        consensus = resolve_consensus(local_steps, chosen.codec, chosen.outer_lr, chosen.outer_momentum, chosen.overlap)
+        consensus = resolve_consensus(local_steps, chosen.codec, chosen.outer_lr, chosen.outer_momentum)
         return Recipe(
             name,
             (Exchange("model", broadcast, own_rule.name, (1,)),),
@@ -302,6 +306,7 @@ def build_recipe(
             patience_s=patience_s,
             patience_max_s=patience_max_s,
             consensus=replace(consensus, collusion=t, shared_noise=chosen.shared_noise),
+            overlap=chosen.overlap,
         )
     dealt = resolve_circle(committee, template.circle if chosen.circle is None else chosen.circle, guarded=guarded)
     committee = dealt or committee
@@ -338,6 +343,7 @@ def build_recipe(
         chosen.patience or 0.0,
         patience_max_s=patience_max_s,
         codec=differences.resolved_codec(chosen.codec, committee.f),
+        overlap=chosen.overlap,
     )
     _check_judges(recipe)
     return recipe.with_gradients_only() if committee.f else recipe

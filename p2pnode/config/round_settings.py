@@ -12,7 +12,6 @@ class Consensus:
         codec: the name of the updates' encoding, one of `p2pnode.config.consensus.CODECS`.
         outer_lr: the learning rate of the outer step, the Nesterov step along a round's aggregated update.
         outer_momentum: the momentum factor of the outer step. With 0, and a rate of 1, the aggregate is just added.
-        overlap: whether a site goes on training while its round is exchanged; see `p2pnode.training.overlap`.
         collusion: the number t of colluding members from which secure aggregation hides an update, or 0 without secure
             aggregation. Masked updates do not use the codec.
         shared_noise: whether the masked updates are gradients, each with a share of the noise for differential privacy.
@@ -21,6 +20,5 @@ class Consensus:
     codec: str = "int4"
     outer_lr: float = 0.7
     outer_momentum: float = 0.95
-    overlap: bool = False
     collusion: int = 0
     shared_noise: bool = False

@@ -258,13 +258,11 @@ class Compute:
         vectors: the input vectors of the job. The action carries them, because the store may drop them before the job
             begins.
         exact: whether the node must propose the result without a codec, because its peers will compute the same one.
-        slow_link: whether the node's link holds its steps up, so that it pays to train during the next exchange.
     """
 
     job: Job
     vectors: tuple[WireVector | Vector, ...] = field(default=(), compare=False, repr=False)
     exact: bool = field(default=False, compare=False, repr=False)
-    slow_link: bool = field(default=False, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

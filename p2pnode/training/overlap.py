@@ -6,8 +6,8 @@ update is still a difference from θ, so the peers see nothing new, and each ste
 
 Returning to the old common model instead would make every update a round late, which the outer momentum amplifies.
 
-Steps from w cost unlike sites accuracy, even in long runs. The built-in trainer avoids most of that by `drop_drift`,
-and so overlaps unasked on a slow link. A script does only with `--overlap`, since its loop can see the difference.
+Steps from w cost accuracy, even in long runs, if the sites are unlike or the learning rate is high. The built-in
+trainer lessens the first cost by `drop_drift`. No site can see the second, so it overlaps only if the genesis asks.
 """
 
 from collections.abc import Mapping, Sequence

@@ -6,12 +6,8 @@ on earlier, and it needs that much more grace, or it would always drop the last 
 Few steps show the whole lag, because batches of echoes delay the confirmations too. So a lag does not expire. It
 shrinks by as much as the member's downloads have become faster since, and returns if they slow down again. A new
 measurement that exceeds the shrunken lag replaces it, so an outage does not stay the record.
-
-The same downloads show how long the link takes for a step's vectors, however long their origins have trained.
 """
 
-from collections import deque
-from collections.abc import Iterable
 from dataclasses import dataclass
 from math import inf
 
@@ -19,16 +15,10 @@ from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.protocols.header import Digest, Header, PeerId
 from p2pnode.protocols.steps.progress import Progress
 
-_REMEMBERED_DOWNLOADS = 3
-"""The shortest of so many downloads counts as the link's time, since a busy processor may have delayed the others."""
-
-_WHOLE_VECTOR = 8
-"""A member's first vector travels whole, which takes up to so many times as long as its later codes."""
-
 
 @dataclass(slots=True)
 class _Download:
-    header: Header
+    digest: Digest
     announced_at: float
     confirmed_at: float = inf
 
@@ -55,11 +45,10 @@ class DownloadLag:
         self._progress = progress
         self._downloads: dict[PeerId, _Download] = {}
         self._lags = {member: _Lag() for member in progress.party.committee.members}
-        self._durations = {member: deque[float](maxlen=_REMEMBERED_DOWNLOADS) for member in self._lags}
 
     def announced(self, header: Header, now: float) -> None:
-        if header.origin not in self._downloads or self._downloads[header.origin].header.digest != header.digest:
-            self._downloads[header.origin] = _Download(header, now)
+        if header.origin not in self._downloads or self._downloads[header.origin].digest != header.digest:
+            self._downloads[header.origin] = _Download(header.digest, now)
 
     def confirmed(self, header: Header, now: float) -> None:
         self.announced(header, now)
@@ -67,22 +56,11 @@ class DownloadLag:
         download.confirmed_at = min(download.confirmed_at, now)
 
     def received(self, digest: Digest, now: float) -> None:
-        for origin in [origin for origin, one in self._downloads.items() if one.header.digest == digest]:
-            self._lags[origin].note(download := self._downloads.pop(origin), now)
-            if download.header.slot.sub_round == 0:  # The node often computes a later sub-round's vectors itself.
-                durations = self._durations[origin]
-                durations.append((now - download.announced_at) / (1 if durations else _WHOLE_VECTOR))
+        for origin in [origin for origin, one in self._downloads.items() if one.digest == digest]:
+            self._lags[origin].note(self._downloads.pop(origin), now)
 
     @property
     def seconds(self) -> float:
         """Returns the lag that f+1 members have, so attackers cannot stretch it."""
-        return self._of_an_honest_member(one.latest_s for one in self._lags.values())
-
-    @property
-    def transfer_s(self) -> float:
-        """Returns the seconds from a header to its vector's last byte, which f+1 members have lately needed."""
-        return self._of_an_honest_member(min(one, default=0.0) for one in self._durations.values())
-
-    def _of_an_honest_member(self, seconds: Iterable[float]) -> float:
-        f = self._progress.exchanging(self._progress.position.step).f
-        return sorted(seconds, reverse=True)[one_honest_quorum(f) - 1]
+        lags = sorted((one.latest_s for one in self._lags.values()), reverse=True)
+        return lags[one_honest_quorum(self._progress.exchanging(self._progress.position.step).f) - 1]

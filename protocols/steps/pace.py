@@ -33,13 +33,6 @@ REMEMBERED_STEPS = 4
 With an odd number, attackers that let the nodes go on early in turns can more than double a step.
 """
 
-SLOW_LINK_S, SLOW_LINK_SHARE = 0.05, 0.1
-
-
-def is_slow_link(transfer_s: float, step_s: float) -> bool:
-    """Returns whether transfers of this length hold a step up so much that it pays to train during them."""
-    return transfer_s >= max(SLOW_LINK_S, SLOW_LINK_SHARE * step_s)
-
 
 class Pace:
     """Measures how long one node's quorums take, and derives its waits from that."""
@@ -80,9 +73,6 @@ class Pace:
     def grace(self) -> float:
         """Returns the seconds for which the node still waits once an honest peer has gone on."""
         return GRACE_SHARE * self._within_plan(WAIT_SHARE * min(self._quorums_s, default=self._training_s))
-
-    def is_slow(self, transfer_s: float) -> bool:
-        return is_slow_link(transfer_s, min(self._quorums_s, default=self._training_s))
 
     def wait_after_quorum(self, slot: Slot, now: float) -> float:
         """Records that the node has its quorum in a slot, and returns the seconds for which it may wait there.

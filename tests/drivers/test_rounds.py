@@ -37,7 +37,6 @@ class Node(Bench):
         self.work, engine = Mock(), Mock()
         self.work.needed = self.work.replica.saved = Slot(99)
         engine.rounds.downloads.incoming = {1: Mock()}
-        engine.rounds.plan.update_bytes = {TRAINING: 100}
         self.driver = kind(self.work, engine, self.context)
 
     def complete(self, *actions):

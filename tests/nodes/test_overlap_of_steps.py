@@ -1,24 +1,23 @@
-"""Real nodes of `trimmed` train during their exchanges if the link is slow. The tests decide when it is."""
+"""Real nodes of `trimmed` train during their exchanges with `--overlap`, and only then."""
 
 import asyncio
-from itertools import cycle
 
 import numpy as np
 import pytest
 import torch
 from safetensors.numpy import load_file
 
-from p2pnode.config.genesis import is_local
-from p2pnode.node.runtime import worker
-from p2pnode.protocols.steps.pace import Pace
+from p2pnode.config.settings.declaration import Facts
+from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.training.local_step import LocalStep
 from p2pnode.training.run_ahead import RunAhead
 from tests.loopback import found_network, until
+from tests.raising import raises
 from tests.running_nodes import make, model, run_all, run_homes
 
 pytestmark = pytest.mark.long
 
-RECIPE = {"name": "trimmed", "local_steps": 4}
+RECIPE = {"name": "trimmed", "local_steps": 4, "overlap": True}
 
 
 @pytest.fixture
@@ -34,13 +33,11 @@ def ahead(monkeypatch):
 
     monkeypatch.setattr(RunAhead, "resume", lambda *given: taken.append(steps := resume(*given)) or steps)
     monkeypatch.setattr(LocalStep, "mix", late_mix)
-    monkeypatch.setattr(Pace, "is_slow", lambda *_: True)
-    monkeypatch.setattr(worker, "is_local", lambda _: False)
     return taken
 
 
 def test_sites_learn_with_codes_and_certify_one_model(tmp_path, ahead):
-    recipe = {"name": "trimmed", "local_steps": 10, "codec": "int4", "patience": 60}
+    recipe = RECIPE | {"local_steps": 10, "codec": "int4", "patience": 60}
     _, homes = found_network(tmp_path, 5, 1, steps=8, recipe=recipe, scoring={"certify": True})
     ends = asyncio.run(run_homes(homes))
     assert sorted(ahead) == [0] * 5 + [5] * 35
@@ -48,15 +45,13 @@ def test_sites_learn_with_codes_and_certify_one_model(tmp_path, ahead):
     assert len({model(home).tobytes() for home in homes}) == 1
 
 
-@pytest.mark.parametrize(("slow", "steps"), [([True], [0, 2, 2, 2, 2, 2]), ([True, True, False], [0, 2, 0, 2])])
-def test_lone_site_ends_as_without_overlap_even_if_its_link_changes(tmp_path, monkeypatch, ahead, slow, steps):
+def test_lone_site_ends_as_without_overlap(tmp_path, ahead):
     saved = []
-    for name, answers in (("slow", cycle(slow)), ("fast", cycle([False]))):
-        monkeypatch.setattr(Pace, "is_slow", lambda *_, answers=answers: next(answers))
-        _, (home,) = found_network(tmp_path / name, 1, recipe=RECIPE)
+    for overlap in (True, False):
+        _, (home,) = found_network(tmp_path / str(overlap), 1, recipe=RECIPE | {"overlap": overlap})
         asyncio.run(run_homes([home]))
         saved.append(load_file(home.checkpoint))
-    assert ahead == steps
+    assert ahead == [0, 2, 2, 2, 2, 2]
     assert saved[0].keys() == saved[1].keys()
     for name in ("model", "momentum"):
         np.testing.assert_allclose(saved[0][name], saved[1][name], atol=1e-5)
@@ -78,19 +73,9 @@ def test_site_that_stops_while_ahead_saves_its_last_adopted_model_and_resumes(tm
     assert [end.aggregated for end in asyncio.run(run_homes(homes))] == [{"node0": 3, "node1": 3}] * 2
 
 
-@pytest.mark.parametrize(
-    "options",
-    [
-        pytest.param({"recipe": RECIPE | {"local_steps": 1}}, id="one local step"),
-        pytest.param({"recipe": RECIPE | {"slices": 2}}, id="slices"),
-        pytest.param({"recipe": RECIPE | {"name": "dsgd"}}, id="another recipe"),
-        pytest.param({"recipe": RECIPE, "training": {"task": "digits", "privacy": 8.0}}, id="privacy"),
-        pytest.param({"recipe": RECIPE}, id="one machine"),
-    ],
-)
-def test_slow_link_changes_nothing_with(tmp_path, monkeypatch, ahead, options):
-    if options == {"recipe": RECIPE}:
-        monkeypatch.setattr(worker, "is_local", is_local)
-    _, homes = found_network(tmp_path, 1, **options)
-    (end,) = asyncio.run(run_homes(homes))
-    assert (ahead, end.failure) == ([], None)
+@pytest.mark.parametrize(("others", "code"), [({"privacy": 8.0}, "privacy"), ({"facts": Facts(loop=True)}, "loop")])
+def test_only_consensus_overlaps_with(others, code):
+    chosen = choose(local_steps=4, overlap=True) | others
+    require_compatible(chosen | {"recipe": "consensus"})
+    with raises(f"conflict.overlap.{code}"):
+        require_compatible(chosen | {"recipe": "trimmed"})

@@ -165,9 +165,8 @@ def _cost(proposal: ProposedSettingsJson, overlap: OverlapAdviceJson | None) -> 
 
 def _overlap(plan: ForecastJson) -> str | None:
     """Says what overlap can do for the network, or returns None if there is nothing to say."""
-    unasked = "on a slow link, a task may hide a part of each exchange unasked, which this forecast leaves out"
     if (found := plan.get("overlap")) is None:
-        return unasked if plan["link"] and plan["recipe"] == "trimmed" else None
+        return None
     state = "on" if found["planned"] else "off"
     if found["local_steps"] is None or found["exchange_seconds"] is None:
         return f"{state}; it saves time only between machines, so plan it with --link"
@@ -176,6 +175,5 @@ def _overlap(plan: ForecastJson) -> str | None:
         verdict = "the rounds have enough"
     else:
         verdict = "the rounds have fewer, so overlap hides less or costs some accuracy"
-    verdict += "" if found["planned"] else f"\n{unasked}"
     proposed = found["planned"] or plan["proposal"]
     return f"{state}; {needs}\n{verdict}" + ("" if proposed else "\n--overlap would save less than 5% of the time")

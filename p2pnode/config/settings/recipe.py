@@ -28,11 +28,11 @@ from p2pnode.config.settings.needs import (
     ALL_AWAITED,
     COMMON_MODEL,
     CONSENSUS,
+    ROUNDS_CODE,
     effect,
     gradients,
     has_circles,
     no_rounds,
-    rounds,
 )
 from p2pnode.legacy.upgrades import REVISION
 from p2pnode.protocols.broadcasts.kinds import BROADCASTS
@@ -41,6 +41,7 @@ from p2pnode.protocols.committee import MEMBERS_MAX, TRIMMED_MEAN_OVER_SIGNED_EC
 _ONE_MODEL = "choose a --recipe of one gradient and one exchange of models a step, as trimmed or monna"
 _CONSISTENT = [name for name, broadcast in BROADCASTS.items() if broadcast.consistent]
 _ALL_MEMBERS = "it waits for all members until its patience is over"
+_WAITS = "sites of {c.recipe} cannot train during an exchange"
 _STATED_SIZES = (
     Need(
         "privacy",
@@ -503,16 +504,23 @@ class RecipeFields(GenesisTable):
     overlap: Annotated[
         bool,
         Setting(
-            "In consensus, go on with the local steps while a round is exchanged. Without it, only a task does so, on "
-            "a slow link and with a third of its steps.",
+            "Go on with the local steps during each exchange. It saves time on a slow link, and costs some accuracy.",
             Panel.ROUNDS,
             example=True,
             needs=(
-                rounds("{c.recipe} has no rounds", "choose --staleness 1"),
+                Need(
+                    ROUNDS_CODE,
+                    lambda c: c.rounds or c.recipe == "trimmed",
+                    _WAITS,
+                    (CONSENSUS, "choose --recipe trimmed", "choose --staleness 1 instead"),
+                ),
+                Need("loop", lambda c: c.rounds or not c.facts.loop, _WAITS + " in a script", (CONSENSUS,)),
+                Need("privacy", lambda c: c.rounds or not c.privacy, _WAITS + " with --privacy", (CONSENSUS,)),
+                Need("slices", lambda c: (c.slices or 1) == 1, _WAITS + " with --slices", ("leave --slices out",)),
                 Need(
                     "local-steps",
                     lambda c: c.gradients > 1,
-                    "the last local step of a round needs the common model, and --local-steps 1 leaves no other",
+                    "the last local step needs the exchange's result, and --local-steps 1 leaves no other",
                     ("choose more --local-steps, as `p2pnode plan --link …` finds them",),
                 ),
             ),

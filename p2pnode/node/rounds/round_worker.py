@@ -1,7 +1,6 @@
 """The worker of a real node in `consensus`. It surrounds a replica with checkpoints, records and warnings."""
 
 import math
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -35,7 +34,6 @@ from p2pnode.node.runtime.startup.unsaved_work import unsaved_updates
 from p2pnode.node.runtime.worker import Worker, WorkerContext
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import OPENING, TRAINING, Plan
-from p2pnode.protocols.steps.pace import is_slow_link
 from p2pnode.sitedata.cohort import ClaimRecorder
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.cold_vectors import Allocate, cold_vector
@@ -54,9 +52,6 @@ if TYPE_CHECKING:
 
 _HURRIED_ROUNDS = 5
 """Rounds in a row with fewer local steps after which the node warns. Single ones happen on any busy machine."""
-
-_STEPS_PER_STEP_AHEAD = 3
-"""Without `--overlap`, at most one in so many local steps runs ahead. More would cost unlike sites half a point."""
 
 
 def _weighting(genesis: Genesis, learner: Learner, me: PeerId) -> Weighting | None:
@@ -156,10 +151,7 @@ class RoundWorker(Worker):
         self.replica.model.before_move = self._before_move
         learner.computing = self._phases.during("gradient")
         local_steps = config.local_steps or self._recipe.local_steps
-        learner.overlap(Overlap(local_steps - 1, self._steps) if genesis.recipe.overlap else None)
-        may_begin = self._overlaps_unasked and not genesis.recipe.overlap and masked is None
-        self._steps_ahead_if_slow = local_steps // _STEPS_PER_STEP_AHEAD if may_begin else 0
-        self._training_s = 0.0
+        learner.overlap(Overlap(local_steps - 1, self._steps) if self._recipe.overlap else None)
         if note := collusion_note(genesis.f, self._recipe.collusion):
             self._warn_once("weak secrecy", note)
         if checkpoint is not None:
@@ -240,14 +232,7 @@ class RoundWorker(Worker):
         self.save()
 
     def propose(self, slot: Slot, hurry: Callable[[], bool], out: Payload | None = None) -> Payload:
-        began = time.monotonic()
-        if self._steps_ahead_if_slow and is_slow_link(self.transfer_s, self._training_s):
-            # It never ends: if the link becomes faster, fewer steps fit into an exchange anyway.
-            self.trainer.overlap(Overlap(self._steps_ahead_if_slow, self._steps))
-            self._log.info("overlap begins", step=slot.step)
-            self._steps_ahead_if_slow = 0
         update = self.replica.propose(slot, lambda: hurry() or self._stopped(), out)
-        self._training_s = time.monotonic() - began
         taken, planned = self.steps_taken, self.replica.training.local_steps
         if slot.exchange == TRAINING:
             self.final.trained |= taken > 0

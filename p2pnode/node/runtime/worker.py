@@ -11,7 +11,6 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from p2pnode.arrays.vectors import Vector, digest_of_parts
-from p2pnode.config.genesis import is_local
 from p2pnode.config.scoring import own_interval
 from p2pnode.defence.stages.accounts import Lowered
 from p2pnode.errors import Interrupted
@@ -56,9 +55,6 @@ from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
 from p2pnode.training.rehearsal import require_no_memory
 from p2pnode.training.trainer import Trainer
-
-_OVERLAPPED_PARAMETERS_MAX = 2**25
-"""Overlap takes two more copies of the parameters on their device. A larger model might not have that room."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,9 +132,6 @@ class Worker(ABC):
     kept_step: int | None = None
     """The step of the kept model with which the site ends, if it has found the last one ruined by itself."""
 
-    transfer_s = 0.0
-    """The seconds in which a peer's update has lately arrived. The driver of `consensus` sets it before each round."""
-
     _watch: DivergenceWatch
     """Follows the size of the model. The subclass calls `_watch_from` once the initial model is noted."""
 
@@ -154,16 +147,6 @@ class Worker(ABC):
     def __init__(self, context: WorkerContext, trainer: Learner) -> None:
         member, history = context.member, context.history
         home, genesis, config, log = member.home, member.genesis, member.config, member.log
-        has_link = not all(map(is_local, genesis.members))  # On loopback, only a busy processor can delay a vector.
-        has_room = trainer.length <= _OVERLAPPED_PARAMETERS_MAX
-        acts_between_rounds = trainer.scripted or context.on_step is not None
-        needs_exact_steps = trainer.private is not None or genesis.leave_one_out
-        self._overlaps_unasked = has_link and has_room and not (acts_between_rounds or needs_exact_steps)
-        """Whether the site may train during its exchanges without `--overlap`, once it finds its link slow.
-
-        Steps that ran ahead would miss what the user's code changes after a round, such as a pruning mask or the rate.
-        In a set of models, the left-out site's timing would decide their number, and so reach the model.
-        """
         self.trainer = trainer
         self.evaluation: Evaluation | None = None
         self.evaluated_step: int | None = None

@@ -58,7 +58,6 @@ from p2pnode.protocols.steps.effects import (
     CatchUp,
     CommitModel,
     ComputeGradient,
-    ComputeUpdate,
     Connected,
     Ends,
     GradientReady,
@@ -439,16 +438,14 @@ class StepEngine:
     def _compute(self, job: Job) -> None:
         """Queues a job together with its input vectors, because the store may drop them before the job begins."""
         vectors: tuple[WireVector | Vector, ...] = ()
-        exact = slow_link = False
+        exact = False
         match job:
-            case ComputeUpdate() if self.handler is self.protocol:
-                slow_link = self._patience.pace.is_slow(self._patience.downloads.transfer_s)
             case Aggregate(gathered, into):
                 exact = into is not None and self._delivery.accord.is_expected(into)
                 vectors = tuple(_here(self.vectors.get(digest)) for _, digest in gathered.values)
             case ApplyGradient() | ComputeGradient() | CommitModel():
                 vectors = (_here(self.vectors.local_result(job.digest)),)
-        self._actions.append(Compute(job, vectors, exact, slow_link))
+        self._actions.append(Compute(job, vectors, exact))
 
     def _prefetch(self, step: int, digest: Digest) -> None:
         """Asks for the next step's gradient at the model just proposed, if the network allows stale gradients."""

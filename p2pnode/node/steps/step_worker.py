@@ -119,7 +119,6 @@ class ComputeWorker(Worker):
         self._average_samples = average = genesis.training.average_samples
         self.stepper = trainer if isinstance(trainer, Trainer) else SteppedLearner(trainer, average)
         self._overlaps = False
-        self._may_overlap = recipe.may_overlap and self._overlaps_unasked
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
         self._local.add_judge(self._names, me, self._secret)
         self._judge = self._local.judge
@@ -178,8 +177,8 @@ class ComputeWorker(Worker):
         match action.job:
             case ComputeUpdate(step):
                 self._begin(step)
-                ran_ahead = self._overlaps and action.slow_link
-                self.overlap(wanted=self._may_overlap and action.slow_link)
+                ran_ahead = self._overlaps
+                self.overlap(wanted=self._recipe.overlap)
                 if step == 0 and self._own_scores is not None and not self.trainer.scripted:
                     self._own_scores.add_initial()
                 with self._phases.during("gradient"):
@@ -219,8 +218,7 @@ class ComputeWorker(Worker):
             self.stepper = self._local.trainer = SteppedLearner(self.trainer, self._average_samples)
             self.trainer.computing = self._phases.during("gradient")
         self._overlaps = wanted
-        self.trainer.overlap(Overlap(self._recipe.local_steps // 2, self._steps) if wanted else None)
-        self._log.info("overlap begins" if wanted else "overlap ends", step=self.model_step)
+        self.trainer.overlap(Overlap(self._recipe.steps_ahead, self._steps) if wanted else None)
 
     def finish(self, signed: Signed = lambda: None) -> None:
         self.overlap(wanted=False)

@@ -292,13 +292,13 @@ def step_seconds_colocated(network: Workload, machine: Calibration) -> float:
 def step_seconds_distributed(network: Workload, machine: Calibration, link: float) -> float:
     """Seconds of a step with one node per machine, and links of so many bits per second each way, without latency.
 
-    Work for exchanges overlaps with the transfer. Gradients overlap only with staleness 1, or with `overlap`: then all
-    but the last of a round do, except in the last round of the run.
+    Work for exchanges overlaps with the transfer. Gradients overlap only with staleness 1, or with `overlap`: then the
+    recipe's `steps_ahead` do, except in the last round of the run.
     """
     one = share(network, machine)
     wire = ON_A_LINK * 8 * tally(network).bytes / link
-    if (consensus := network.recipe.consensus) is not None and consensus.overlap:
-        hidden = min(exchange_seconds(network, machine, link), one.gradient * (1 - 1 / network.recipe.local_steps))
+    if ahead := network.recipe.steps_ahead:
+        hidden = min(exchange_seconds(network, machine, link), one.gradient * ahead / network.recipe.local_steps)
         return one.own + max(wire, one.exchange) - hidden * (1 - 1 / network.steps)
     if network.recipe.staleness:
         return one.aggregating + one.evaluation + max(wire, one.exchange + one.gradient)

@@ -74,6 +74,7 @@ def footprint(
         vector = wire_bytes(recipe.vector_length(parameters), recipe.dtype)
         slots = recipe.slots(steps - 1)
         state, memory = model, 3 * model + (2 * (nodes - 1) + slots) * vector
+        memory += 2 * model * recipe.overlap  # The site keeps the last model, and its progress since.
         memory += CHAIN_VECTORS * model * (recipe.codec is not None)
         memory += 2 * model * recipe.judges_work  # The outward limit holds the last model, and its own result.
         kept = saving = between = min(steps, 1 + recipe.retained_steps) * slots * vector + closing * model
@@ -82,7 +83,7 @@ def footprint(
         updates = nodes * (scheme or UpdateFormat(recipe.consensus.codec, parameters)).nbytes
         state = model * (2 if recipe.consensus.outer_momentum else 1) + model * keep_best
         # With the residual, or what is being masked. All updates may be on their way at once.
-        memory = state + model * (1 + recipe.consensus.overlap) + updates
+        memory = state + model * (1 + recipe.overlap) + updates
         if in_place and model >= COLD_BYTES_MIN:
             cold = model * ((scheme is None) + keep_best)
         room = default_log_bytes(parameters, state + judged, trainer_bytes or 0, trainer=trainer_bytes is not None)

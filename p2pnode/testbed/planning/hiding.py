@@ -39,10 +39,10 @@ def hiding(network: Workload, machine: Calibration, link: float | None) -> Overl
     if recipe.consensus is None:
         return None
     if link is None:
-        return OverlapAdvice(recipe.consensus.overlap)
+        return OverlapAdvice(recipe.overlap)
     seconds = exchange_seconds(network, machine, link)
     local_steps = max(2, math.ceil(ROUND_PER_EXCHANGE * seconds * recipe.local_steps / machine.gradient))
-    return OverlapAdvice(recipe.consensus.overlap, seconds, local_steps, recipe.local_steps >= local_steps)
+    return OverlapAdvice(recipe.overlap, seconds, local_steps, recipe.local_steps >= local_steps)
 
 
 def propose_overlap(network: Workload, training: Training, machine: Calibration, link: float | None) -> Proposal | None:
@@ -57,7 +57,7 @@ def propose_overlap(network: Workload, training: Training, machine: Calibration,
     gradients, gradient_s = network.steps * recipe.local_steps, machine.gradient / recipe.local_steps
     local_steps = max(recipe.local_steps, min(needed.local_steps, gradients // EXCHANGES_MIN, _LOCAL_STEPS_MAX))
     rounds = math.ceil(gradients / local_steps)
-    overlapped = replace(recipe, local_steps=local_steps, consensus=replace(recipe.consensus, overlap=True))
+    overlapped = replace(recipe, local_steps=local_steps, overlap=True)
     longer = replace(network, recipe=overlapped, steps=rounds), replace(machine, gradient=local_steps * gradient_s)
     seconds = rounds * step_seconds(*longer, link)
     ratio = seconds / (network.steps * step_seconds(network, machine, link))

@@ -20,7 +20,7 @@ def fits_harness(scenario: Scenario) -> bool:
     In the asynchronous recipes, an attacker forecasts the honest vectors that the harness would show it.
     """
     consensus, train = scenario.recipe.consensus, scenario.train
-    if consensus is None or train is None or consensus.collusion or consensus.overlap or scenario.keep_best:
+    if consensus is None or train is None or consensus.collusion or scenario.recipe.overlap or scenario.keep_best:
         return False
     is_undisturbed = scenario.schedule in ("random", RUSHING_SCHEDULE) and scenario.placement == ADJACENT
     if not is_undisturbed or scenario.beyond_the_bound or train.clip_samples is not None:

@@ -138,9 +138,6 @@ class Downloads:
         """Returns a timeout that fits the peers' answers to this member's requests; see `DownloadSpeeds.timeout`."""
         return self._pace.timeout(least_s, of_prompt_peers=of_prompt_peers)
 
-    def transfer_s(self, nbytes: int) -> float:
-        return self._pace.transfer_s(nbytes)
-
     def wants(self, digest: Digest) -> bool:
         """Returns whether a partial transfer of this digest is worth keeping, because a download may still need it."""
         return digest in self._searches or STATE in self._searches

@@ -70,11 +70,6 @@ class DownloadSpeeds:
         """
         return max(least_s, ROUND_TRIPS * (self._usual(self._delays.values(), largest=not of_prompt_peers) or 0.0))
 
-    def transfer_s(self, nbytes: int) -> float:
-        """Returns the seconds that so many bytes take from a usual peer, or 0 until f+1 peers have been measured."""
-        usual = self._usual(self._rates.values(), largest=True)
-        return nbytes / usual if usual else 0.0
-
     def is_busy(self, now: float) -> bool:
         """Returns whether bytes arrive about as fast as the member's link can take them,
         at half its best rate or more.

@@ -159,7 +159,8 @@ def test_loop_that_ends_while_it_is_ahead_contributes_those_steps(tmp_path):
 @pytest.mark.parametrize(
     ("settings", "code"),
     [
-        ({"name": "trimmed"}, "conflict.overlap.rounds"),
+        ({"name": "dsgd", "local_steps": 4}, "conflict.overlap.rounds"),
+        ({"name": "trimmed", "local_steps": 4, "slices": 2}, "conflict.overlap.slices"),
         ({"name": "consensus", "local_steps": 1}, "conflict.overlap.local-steps"),
     ],
 )

@@ -3,19 +3,19 @@ from p2pnode.protocols.steps.download_lag import DownloadLag
 from tests.stepping import protocol_for
 
 
-def lags(members, *steps, figure="seconds", sub_round=0):
+def lags(members, *steps):
     """Each step has the seconds from the members' headers to their confirmations, if those come first, and bytes."""
     progress = protocol_for(1).progress
     lag, seen = DownloadLag(progress), []
     for step, (confirmed, received) in enumerate(steps):
         progress.jump(step)
         for member in members:
-            header = progress.party.header(member, Slot(step, 0, sub_round), bytes([member, step]) * 16)
+            header = progress.party.header(member, Slot(step), bytes([member, step]) * 16)
             lag.announced(header, 100 * step)
             if confirmed is not None:
                 lag.confirmed(header, 100 * step + confirmed)
             lag.received(header.digest, 100 * step + received)
-        seen.append(getattr(lag, figure))
+        seen.append(lag.seconds)
     return seen
 
 
@@ -33,15 +33,3 @@ def test_links_that_become_slow_for_all_add_no_lag():
 
 def test_one_member_cannot_stretch_the_lag():
     assert lags([4], (0, 50)) == [0]
-
-
-def transfers(members, *seconds, **options):
-    return lags(members, *((None, one) for one in seconds), figure="transfer_s", **options)
-
-
-def test_time_of_the_link_ignores_the_first_whole_vector_and_short_delays():
-    assert transfers([2, 3], 8, 1, 9, 9, 1, 5, 5, 5) == [1, 1, 1, 1, 1, 1, 1, 5]
-
-
-def test_neither_one_member_nor_a_later_sub_round_sets_the_time_of_the_link():
-    assert transfers([4], 50) == transfers([2, 3], 50, sub_round=1) == [0]

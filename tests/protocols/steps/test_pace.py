@@ -105,14 +105,6 @@ def test_search_defeats_nodes_that_wait_on_behind_their_peers(monkeypatch):
     assert worst_harm(0, 1, 60, aim=1) > 100
 
 
-@pytest.mark.parametrize(("quorum_s", "transfer_s", "slow"), [(1, 0.2, True), (10, 0.2, False), (0.02, 0.01, False)])
-def test_link_is_slow_if_its_transfers_are_long_and_a_notable_part_of_a_step(quorum_s, transfer_s, slow):
-    one = Pace(plan())
-    one.enter(0)
-    one.wait_after_quorum(Slot(1), quorum_s)
-    assert one.is_slow(transfer_s) is slow
-
-
 @pytest.mark.parametrize(("exchange_s", "step_s"), [(1, 5), (9, 7)])
 def test_wait_counts_the_training_that_has_run_ahead(exchange_s, step_s):
     one = Pace(plan())

@@ -78,7 +78,6 @@ def test_plan_with_overlap_says_whether_the_rounds_hide_the_exchange(call, monke
     assert re.search("overlap on; .* the rounds have enough", told("--link", "1Gbit", "--overlap"))
     assert "--overlap would save less" in told("--link", "1Gbit", "--recipe", "consensus", "--steps", 1)
     assert "on; it saves time only between machines" in told("--overlap")
-    assert "hide a part of each exchange unasked" in told("--link", "1Mbit", "--byzantine", 0)
 
 
 def test_plan_takes_a_number_of_parameters_and_prints_no_exponents(call, monkeypatch):

@@ -161,7 +161,7 @@ def test_any_damage_gets_a_printable_message_in_plain_words(kind, read):
         ("node", "max_epsilon = 3.0", "max_epsilon: there is no such setting. Remedy: remove it, or write epsilon_max"),
         ("experiment", 'rule = "medain"', "did you mean 'median'?"),
         ("experiment", 'attack = "alei"', "did you mean 'alie'?"),
-        ("experiment", "options.overlap = true", "[conflict.overlap.rounds]"),
+        ("experiment", "options.outer_lr = 0.5", "[conflict.outer-lr.rounds]"),
         ("experiment", "f = 2", 'write recipe = "consensus"'),
         ("experiment", "options = 1", "must be a table"),
         ("faults", "force = 1", "perturbation.0.force: there is no such setting"),

@@ -35,3 +35,14 @@ def test_slow_link_leaves_enough_rounds():
 def test_nothing_is_proposed_for_a_short_exchange_or_a_shared_machine():
     assert propose_overlap(NETWORK, TRAINING, replace(MACHINE, gradient=300.0), 1e8) is None
     assert propose_overlap(NETWORK, TRAINING, MACHINE, None) is None
+
+
+@pytest.mark.parametrize(("name", "hidden_steps"), [("trimmed", 5), ("consensus", 9)])
+def test_overlap_hides_the_steps_that_run_ahead_of_a_long_exchange(name, hidden_steps):
+    plain, overlapping = (
+        step_seconds(
+            replace(NETWORK, recipe=build_recipe(name, Committee(5, 1), local_steps=10, overlap=on)), MACHINE, 1e7
+        )
+        for on in (False, True)
+    )
+    assert plain - overlapping == pytest.approx(hidden_steps * MACHINE.gradient / 10, rel=0.01)
