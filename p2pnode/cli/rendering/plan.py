@@ -159,7 +159,7 @@ def _cost(proposal: ProposedSettingsJson, overlap: OverlapAdviceJson | None) -> 
     """Says what the proposal costs in accuracy."""
     local_steps = int(proposal["settings"].get("local_steps", 0))
     if not overlap or overlap["enough"] or local_steps >= (overlap["local_steps"] or 0):
-        return "about as accurate"
+        return "perhaps a little less accurate" if proposal["settings"].get("overlap") else "about as accurate"
     return "perhaps less accurate: the run is too short for rounds that hide the exchange"
 
 

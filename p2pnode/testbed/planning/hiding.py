@@ -34,9 +34,9 @@ class OverlapAdvice:
 
 
 def hiding(network: Workload, machine: Calibration, link: float | None) -> OverlapAdvice | None:
-    """None for a recipe without rounds."""
+    """None for a recipe without rounds, unless it has overlap."""
     recipe = network.recipe
-    if recipe.consensus is None:
+    if recipe.consensus is None and not recipe.overlap:
         return None
     if link is None:
         return OverlapAdvice(recipe.overlap)

@@ -30,6 +30,12 @@ def test_built_in_trainers_run_ahead_and_certify_one_model(tmp_path, monkeypatch
     assert len({load_file(home.checkpoint)["model"].tobytes() for home in homes}) == 1
 
 
+def test_built_in_trainer_never_runs_ahead_unasked(tmp_path, monkeypatch):
+    monkeypatch.setattr(RunAhead, "hand_over", lambda *_: pytest.fail("it ran ahead"))
+    _, homes = found_network(tmp_path, 1, steps=3, recipe={"name": "consensus", "local_steps": 10})
+    assert [end.certified for end in asyncio.run(run_homes(homes))] == [True]
+
+
 def test_private_trainer_that_is_stopped_while_ahead_resumes_and_keeps_its_budget(tmp_path):
     recipe, training = {"name": "consensus", "local_steps": 3, "overlap": True}, {"task": "digits", "privacy": 8.0}
     _, homes = found_network(tmp_path, 2, steps=3, recipe=recipe, training=training)
@@ -162,6 +168,7 @@ def test_loop_that_ends_while_it_is_ahead_contributes_those_steps(tmp_path):
         ({"name": "dsgd", "local_steps": 4}, "conflict.overlap.rounds"),
         ({"name": "trimmed", "local_steps": 4, "slices": 2}, "conflict.overlap.slices"),
         ({"name": "consensus", "local_steps": 1}, "conflict.overlap.local-steps"),
+        ({"name": "consensus", "slices": 2}, "conflict.slices.asynchronous"),
     ],
 )
 def test_overlap_is_refused_where_nothing_could_run_ahead(settings, code):

@@ -73,11 +73,12 @@ def test_plan_with_overlap_says_whether_the_rounds_hide_the_exchange(call, monke
     slow = ("--link", "1Mbit", "--recipe", "consensus")
     off = told(*slow, "--steps", 500)
     [needed] = re.findall(r"overlap off; .* and (\d+) local steps hide it", off)
-    assert re.search(rf"proposal --overlap --local-steps {needed} .* about as accurate", off)
+    assert re.search(rf"proposal --overlap --local-steps {needed} .* a little less accurate", off)
     assert re.search("the rounds have fewer.* perhaps less accurate", told(*slow, "--overlap", "--steps", 32))
     assert re.search("overlap on; .* the rounds have enough", told("--link", "1Gbit", "--overlap"))
     assert "--overlap would save less" in told("--link", "1Gbit", "--recipe", "consensus", "--steps", 1)
     assert "on; it saves time only between machines" in told("--overlap")
+    assert "overlap on; an exchange" in told("--link", "1Mbit", "--recipe", "trimmed", "--byzantine", 0, "--overlap")
 
 
 def test_plan_takes_a_number_of_parameters_and_prints_no_exponents(call, monkeypatch):
