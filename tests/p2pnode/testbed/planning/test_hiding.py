@@ -39,10 +39,9 @@ def test_nothing_is_proposed_for_a_short_exchange_or_a_shared_machine():
 
 @pytest.mark.parametrize(("name", "hidden_steps"), [("trimmed", 5), ("consensus", 9)])
 def test_overlap_hides_the_steps_that_run_ahead_of_a_long_exchange(name, hidden_steps):
-    plain, overlapping = (
-        step_seconds(
-            replace(NETWORK, recipe=build_recipe(name, Committee(5, 1), local_steps=10, overlap=on)), MACHINE, 1e7
-        )
-        for on in (False, True)
-    )
-    assert plain - overlapping == pytest.approx(hidden_steps * MACHINE.gradient / 10, rel=0.01)
+    recipe = build_recipe(name, committee := Committee(5, 1), local_steps=10, overlap=True)
+    overlapping = replace(NETWORK, committee=committee, recipe=recipe)
+    plain = replace(overlapping, recipe=replace(recipe, overlap=False))
+    machine = replace(MACHINE, aggregating=dict.fromkeys(plain.aggregations, 0.3))
+    saved = step_seconds(plain, machine, 1e7) - step_seconds(overlapping, machine, 1e7)
+    assert saved == pytest.approx(hidden_steps * machine.gradient / 10, rel=0.01)
