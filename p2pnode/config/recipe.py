@@ -158,12 +158,12 @@ class Recipe:
         """Whether a step exchanges a model and nothing else, so that it may be a slice of it."""
         return [exchange.what for exchange in self.exchanges] == ["model"] and not self.preconditioned
 
-    @property
-    def steps_ahead(self) -> int:
-        """The most local steps that a site takes during an exchange."""
+    def steps_ahead(self, own_steps: int | None = None) -> int:
+        """Returns the most local steps that a site takes during an exchange. It may have its own number of them."""
         if not self.overlap:
             return 0
-        return self.local_steps // 2 if self.consensus is None else self.local_steps - 1
+        steps = own_steps or self.local_steps
+        return steps // 2 if self.consensus is None else steps - 1
 
     @property
     def retained_steps(self) -> int:

@@ -55,7 +55,7 @@ OF_ATTACH = ("written head", "written bias", "SGD for the body", "SGD for all th
 OF_FIT = ("privacy", "clipped samples", "built-in optimizer", "asynchronous recipe")
 
 CLASHES = (
-    {"asynchronous recipe", "overlap"},
+    {"asynchronous recipe", "overlap", "privacy"},
     {"asynchronous recipe", "best round"},
     {"asynchronous recipe", "int4"},
     {"privacy", "best round"},
@@ -147,7 +147,7 @@ class Case:
             "gradient_weighting": not has("privacy"),
         }
         if has("asynchronous recipe"):
-            recipe = {"name": "trimmed", "local_steps": LOCAL_STEPS}
+            recipe = {"name": "trimmed", "local_steps": LOCAL_STEPS, "overlap": has("overlap")}
         scoring = {"score_every": 1, "keep_best": True} if has("best round") else None
         options = {"personal": self.personal, "training": training, "scoring": scoring}
         return homes_for(self.model(), folder, 2, rounds=ROUNDS, **options, **recipe)

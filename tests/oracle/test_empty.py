@@ -16,6 +16,7 @@ pytestmark = pytest.mark.nightly
         (("attach", "parameter of shape (3, 0)", "SGD for all that has elements"), EQUAL),
         (("fit", "pruned layers", "BatchNorm without channels", "restart"), WEIGHED),
         (("fit", "pruned layers", "privacy"), EQUAL),
+        (("fit", "pruned layers", "asynchronous recipe", "overlap", "personal layer", "restart"), EQUAL),
     ],
     ids=lambda each: " + ".join(each) if isinstance(each, tuple) else "",
 )

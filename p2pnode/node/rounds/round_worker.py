@@ -150,8 +150,8 @@ class RoundWorker(Worker):
         self._watch_from(member, checkpoint)
         self.replica.model.before_move = self._before_move
         learner.computing = self._phases.during("gradient")
-        local_steps = config.local_steps or self._recipe.local_steps
-        learner.overlap(Overlap(local_steps - 1, self._steps) if self._recipe.overlap else None)
+        ahead = self._recipe.steps_ahead(config.local_steps)
+        learner.overlap(Overlap(ahead, self._steps) if self._recipe.overlap else None)
         if note := collusion_note(genesis.f, self._recipe.collusion):
             self._warn_once("weak secrecy", note)
         if checkpoint is not None:

@@ -116,8 +116,13 @@ class ComputeWorker(Worker):
         self._me = me
         recipe = self._recipe
         f = recipe.exchanging(genesis.committee).f
-        self._average_samples = average = genesis.training.average_samples
-        self.stepper = trainer if isinstance(trainer, Trainer) else SteppedLearner(trainer, average)
+        average = genesis.training.average_samples
+        # With overlap, the live weights run ahead of the model that `LocalStep` reads.
+        self.stepper = (
+            trainer if isinstance(trainer, Trainer) and not recipe.overlap else SteppedLearner(trainer, average)
+        )
+        if recipe.overlap:
+            trainer.computing = self._phases.during("gradient")
         self._overlaps = False
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
         self._local.add_judge(self._names, me, self._secret)
@@ -133,7 +138,7 @@ class ComputeWorker(Worker):
         self._script_every = interval_of_script(self._steps, recipe.local_steps, every) if trainer.scripted else 0
         self._untrained_steps = 0
         self._check_due = f > 0 and genesis.training.has_coded_model and trainer.private is None
-        if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
+        if harm := weighting_harm(trainer.samples, average, f):
             log.warning("weights slow learning", reason=harm)
         if checkpoint is not None:
             saved = without_judge(checkpoint.tensors)
@@ -214,11 +219,8 @@ class ComputeWorker(Worker):
         """Lets the trainer take half of the next local steps during each exchange, or ends and drops such steps."""
         if wanted == self._overlaps:
             return
-        if self.stepper is self.trainer:  # The live weights will run ahead of the model that `LocalStep` reads.
-            self.stepper = self._local.trainer = SteppedLearner(self.trainer, self._average_samples)
-            self.trainer.computing = self._phases.during("gradient")
         self._overlaps = wanted
-        self.trainer.overlap(Overlap(self._recipe.steps_ahead, self._steps) if wanted else None)
+        self.trainer.overlap(Overlap(self._recipe.steps_ahead(), self._steps) if wanted else None)
 
     def finish(self, signed: Signed = lambda: None) -> None:
         self.overlap(wanted=False)

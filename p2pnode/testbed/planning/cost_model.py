@@ -297,7 +297,7 @@ def step_seconds_distributed(network: Workload, machine: Calibration, link: floa
     """
     one = share(network, machine)
     wire = ON_A_LINK * 8 * tally(network).bytes / link
-    if ahead := network.recipe.steps_ahead:
+    if ahead := network.recipe.steps_ahead():
         hidden = min(exchange_seconds(network, machine, link), one.gradient * ahead / network.recipe.local_steps)
         return one.own + max(wire, one.exchange) - hidden * (1 - 1 / network.steps)
     if network.recipe.staleness:

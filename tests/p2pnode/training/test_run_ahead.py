@@ -167,6 +167,7 @@ def test_loop_that_ends_while_it_is_ahead_contributes_those_steps(tmp_path):
     [
         ({"name": "dsgd", "local_steps": 4}, "conflict.overlap.rounds"),
         ({"name": "trimmed", "local_steps": 4, "slices": 2}, "conflict.overlap.slices"),
+        ({"name": "trimmed", "local_steps": 4, "staleness": 1}, "conflict.overlap.staleness"),
         ({"name": "consensus", "local_steps": 1}, "conflict.overlap.local-steps"),
         ({"name": "consensus", "slices": 2}, "conflict.slices.asynchronous"),
     ],
