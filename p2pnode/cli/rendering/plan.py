@@ -174,6 +174,6 @@ def _overlap(plan: ForecastJson) -> str | None:
     if found["enough"]:
         verdict = "the rounds have enough"
     else:
-        verdict = "the rounds have fewer, so overlap hides less or costs some accuracy"
+        verdict = "the rounds have fewer local steps, so sites still wait, or run far ahead and lose accuracy"
     proposed = found["planned"] or plan["proposal"]
     return f"{state}; {needs}\n{verdict}" + ("" if proposed else "\n--overlap would save less than 5% of the time")

@@ -335,7 +335,7 @@ def _plan(
         print_notes(Finding("conflict.attack.byzantine", "note", text, "add --byzantine 1"))
     if byzantine > f:
         print_notes(f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
-        if committee.byzantine is None:
+        if committee.byzantine is None and committee.attack is None:
             print_notes("a testnet has one attacker by default; --byzantine 0 leaves it out")
     folder = data_folder(chosen.task, chosen.data_dir)
     if chosen.data_dir is not None and not chosen.data_dir.is_dir():
@@ -509,7 +509,7 @@ def _run(
 
     nodes: list[NodeView] = []
     if exists(NetworkFolder(plan.out).genesis) and not quiet:
-        print_status("[bold]note[/]", f"the earlier run moves to {plan.out}.1, or to the next free number")
+        print_status("[bold]note[/]", f"if this run starts, the last one moves to {plan.out}.1, or a higher number")
 
     def stop(task: asyncio.Task[Any]) -> None:
         if not task.cancelling():  # supervisors repeat their signals

@@ -504,7 +504,8 @@ class RecipeFields(GenesisTable):
     overlap: Annotated[
         bool,
         Setting(
-            "Go on with the local steps during each exchange. It saves time on a slow link, and costs some accuracy.",
+            "Go on with the local steps during each exchange. On a slow link, rounds are faster but may learn less. "
+            "Without --recipe, this option selects consensus.",
             Panel.ROUNDS,
             example=True,
             needs=(
