@@ -31,7 +31,8 @@ from tests.releases.test_public_api import names_used_in
 from tests.test_docs import found, options, parse
 
 MANUAL = Path(__file__).with_name("manual")
-PATIENCE_S = 480.0
+PATIENCE_S = 1500.0
+"""The longest command, a search of 200 seeds, takes twelve minutes of a slow core."""
 
 SIMULATE = "p2pnode simulate --train --schedule random --seeds 1"
 
