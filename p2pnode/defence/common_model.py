@@ -21,7 +21,7 @@ from p2pnode.defence.updates import Aggregate, Updates
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
-from p2pnode.updates.payload import Claim, UpdateFormat
+from p2pnode.updates.payload import Claim, Shapes, UpdateFormat
 
 
 class Contribution(NamedTuple):
@@ -53,6 +53,7 @@ class CommonModel:
         memory: the local steps of a round, times (1 − the momentum factor of the sites' optimizers); see `OuterStep`.
         average_samples: the number of samples that is assumed for a member that states none. If it is None, all members
             weigh the same, whatever they state.
+        shapes: those of the model's tensors; see `UpdateFormat`.
         accounts: the record of who was lowered, or None if the rule lowers nobody. Each round changes them in place.
         cap: limits the growth of the updates, or is None. Each round changes it in place.
 
@@ -72,6 +73,7 @@ class CommonModel:
         steps: int,
         memory: float,
         average_samples: float | None,
+        shapes: Shapes = (),
         accounts: Accounts | None = None,
         cap: GrowthCap | None = None,
     ) -> None:
@@ -79,7 +81,7 @@ class CommonModel:
         self._f, self._steps, self._average_samples = f, steps, average_samples
         self.needs_opinions = accounts is not None and judges_work(rule, f)
         self._outer = OuterStep(settings, len(vector), steps, memory, self.needs_opinions)
-        self.format = UpdateFormat(self._settings.codec, len(vector))
+        self.format = UpdateFormat(self._settings.codec, len(vector), shapes)
         self.vector = vector
         self.momentum = self._outer.momentum
         self.accounts, self.cap = accounts, cap

@@ -29,6 +29,8 @@ PRODUCTS_BYTES = 2**21
 More is used if that is needed to give each thread a few parts of the vectors to work on.
 """
 
+type Shapes = Sequence[Sequence[int]]
+
 type Scales = Callable[[slice, Vector], None]
 """Defines a norm: it writes a factor for each coordinate of a span into an array of whole blocks, in any thread."""
 
@@ -52,15 +54,16 @@ class UpdateFormat:
     Args:
         codec: the name of the encoding, a key of `CODECS`.
         length: the number of the model's exchanged parameters.
+        shapes: those of the model's tensors, in their order. Without them, the model counts as one tensor.
 
     Attributes:
         nbytes: the size of every payload, in bytes.
         compressible_bytes: how many of them a forecast expects the links' lossless compression to save.
     """
 
-    def __init__(self, codec: str, length: int) -> None:
+    def __init__(self, codec: str, length: int, shapes: Shapes = ()) -> None:
         self.codec = CODECS[codec]
-        self.length = length
+        self.length, self.shapes = length, shapes
         self.nbytes = self._offset(length)
         self.compressible_bytes = length // BLOCK * (self.codec.block_bytes - self.codec.compressed_bytes)
 

@@ -10,9 +10,12 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.defence.choose import new_accounts, new_cap
 from p2pnode.defence.common_model import CommonModel
+from p2pnode.updates.payload import Shapes
 
 
-def first_model(vector: Vector, recipe: Recipe, training: Training, f: int, names: Sequence[str] = ()) -> CommonModel:
+def first_model(
+    vector: Vector, recipe: Recipe, training: Training, f: int, names: Sequence[str] = (), shapes: Shapes = ()
+) -> CommonModel:
     """Returns the common model that starts at `vector`, of shape (d,), and changes this vector in place.
 
     `names` are the members' names; see `Accounts`. Newton's method keeps no accounts and no cap: it converges only if
@@ -28,6 +31,7 @@ def first_model(vector: Vector, recipe: Recipe, training: Training, f: int, name
         steps=training.steps,
         memory=recipe.local_steps * (1 - training.momentum),
         average_samples=training.average_samples,
+        shapes=shapes,
         accounts=None if training.newton else new_accounts(rule, names),
         cap=None if training.newton else new_cap(rule, recipe.consensus),
     )

@@ -56,9 +56,10 @@ class LearningReplica:
     def __init__(self, learner: Learner, config: ReplicaConfig) -> None:
         terms = config.terms
         self.learner, self.config = learner, config
-        self.model = first_model(learner.vector.numpy(), terms.recipe, terms.training, terms.f, terms.names)
+        shapes = [one.shape for one in learner.exchanged]
+        self.model = first_model(learner.vector.numpy(), terms.recipe, terms.training, terms.f, terms.names, shapes)
         self.training = LocalTraining(learner, config, self.model.vector)
-        self.sections = list_sections(config, self.model, self.training, [one.shape for one in learner.exchanged])
+        self.sections = list_sections(config, self.model, self.training)
         assert isinstance(self.sections[0], UpdateSection)
         self.update = self.sections[0]
         self.position = Slot(0, min(kind for section in self.sections for kind in section.lengths))

@@ -47,11 +47,11 @@ class Consensus:
         attackers_are_nodes: bool = False,
     ) -> None:
         self.vector = initial_vector(sites)
-        self.common = first_model(self.vector.numpy(), recipe, training, committee.f)
+        self._shapes = tuple(one.shape for one in sites.exchanged)
+        self.common = first_model(self.vector.numpy(), recipe, training, committee.f, shapes=self._shapes)
         self._sites, self._lie, self._false_claim = sites, lie, Claim(recipe.local_steps)
         self._colluders = [one for one in committee.members if one not in sites.honest]
         self._nodes = committee.members if attackers_are_nodes else sites.honest
-        self._shapes = tuple(one.shape for one in sites.exchanged)
         self._size_format = SizeFormat(self._shapes)
         self._weightings = [Weighting(sites.exchanged, one, committee.f, training.steps) for one in self._nodes]
         self._sizes = np.zeros((committee.n, self._size_format.nbytes), np.uint8)

@@ -1,7 +1,7 @@
 """Lists the sections that a network's rounds have."""
 
 from p2pnode.defence.common_model import CommonModel
-from p2pnode.defence.stages.fold import Fold, Shapes
+from p2pnode.defence.stages.fold import Fold
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.replica_config import ReplicaConfig
 from p2pnode.node.rounds.sections.extra_round import ExtraRoundSection
@@ -13,7 +13,7 @@ from p2pnode.node.rounds.sections.update import PlainUpdateSection
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING
 
 
-def list_sections(config: ReplicaConfig, model: CommonModel, training: LocalTraining, shapes: Shapes) -> list[Section]:
+def list_sections(config: ReplicaConfig, model: CommonModel, training: LocalTraining) -> list[Section]:
     """Returns the sections in the order of their bytes in a payload, and of their arrays in the common state."""
     terms, site, features = config.terms, config.site, config.features
     sections: list[Section]
@@ -34,7 +34,8 @@ def list_sections(config: ReplicaConfig, model: CommonModel, training: LocalTrai
         sections.append(GradientSizesSection(features.weighting, training, update))
     if model.needs_opinions:
         assert isinstance(sections[0], PlainUpdateSection), "under masks, no member can be judged"
-        sections.append(OpinionsSection(model, sections[0], Fold(shapes, site.secret), terms.names, site.me))
+        fold = Fold(model.format.shapes, site.secret)
+        sections.append(OpinionsSection(model, sections[0], fold, terms.names, site.me))
     if features.scores is not None:
         sections.append(ScoresSection(features.scores, training, model))
     return sections
