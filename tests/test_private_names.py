@@ -491,6 +491,13 @@ def test_dispatch_mode_sees_the_operations_below_vmap():
     assert torch.equal(torch.ops.aten._unsafe_view(rows, (2, 3)), rows)
 
 
+@asserts("_schema")
+def test_schema_of_an_operation_names_the_arguments_that_it_writes():
+    schema = torch.ops.aten.add_.Tensor._schema
+    assert schema.is_mutable
+    assert [argument.name for argument in schema.arguments if argument.is_write] == ["self"]
+
+
 @asserts("_base")
 def test_only_a_view_has_a_base():
     rows = torch.zeros(2, 3)

@@ -65,7 +65,7 @@ def stacked_gradients(
 
 
 _PASSES: dict[object, Callable[..., tuple[Tensor, ...]]] = {}
-"""Torch never frees a traced function, so all trials of a model and a shape of batch share one."""
+"""All trials of a model and a shape of batch share one traced pass."""
 
 
 class BatchedGradients:
@@ -156,7 +156,7 @@ class BatchedGradients:
 
         def replay(share: Sequence[tuple[Trainer, int]]) -> None:
             gradients = [trainer.exchanged[0].new_empty(self.task.dimension) for trainer, _ in share]
-            with torch.inference_mode(), torch.jit.optimized_execution(False):  # Optimizations would change the bits.
+            with torch.inference_mode():
                 for (trainer, t), gradient in zip(share, gradients, strict=True):
                     features, labels = batches[trainer, t]
                     parts = self._passes[features.shape](features, labels, *trainer.exchanged)
@@ -175,7 +175,7 @@ class BatchedGradients:
             if (key := (self.task.factory, self.task.loss, batch[0].shape)) not in _PASSES:
                 _PASSES[key] = traced(gradient, *batch, *trainable_parameters(self._module).values())
             self._passes[batch[0].shape] = _PASSES[key]
-        except RuntimeError:  # The tracer does not support a layer, such as a convolution.
+        except RuntimeError:  # The model branches on a value.
             self._may_trace = False
 
     def _as_batches(self, jobs: list[Job]) -> list[Tensor]:

@@ -120,6 +120,27 @@ def test_replay_begins_with_fresh_constants():
     assert [replay(torch.full([2], 3.0)).tolist() for _ in range(3)] == [[4, 5]] * 3
 
 
+def test_replay_follows_writes_through_views_and_copies():
+    def function(x):
+        zeros, copied = torch.zeros(2, 2), torch.ops.aten.mul.Scalar(x, 1)
+        zeros[0].add_(x)
+        copied.neg_()
+        return zeros * 2, copied + x, torch.ones(2)
+
+    replay = computing.traced(function, torch.ones(2))
+    for x in torch.arange(6.0).view(3, 2):
+        for replayed, expected in zip(replay(x), function(x), strict=True):
+            assert replayed.equal(expected)
+            replayed.fill_(7)
+
+
+def test_replay_skips_unused_results_and_constants():
+    replay = computing.traced(lambda x: (x.exp(), x + torch.arange(2).sin())[1], x := torch.ones(2))
+    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
+        replay(x)
+    assert [event.name for event in profile.events() if event.name.startswith("aten::")] == ["aten::add"]
+
+
 def test_function_that_branches_on_a_value_is_not_traced():
     with pytest.raises(RuntimeError, match="replay cannot follow"):
         computing.traced(lambda x: x if x.sum() > 0 else -x, torch.ones(2))
