@@ -38,6 +38,11 @@ LOCAL_MOMENTUM_MAX = 0.9
 """Of a built-in task by default, for the same reason."""
 
 
+def codec_for(rounds: int | None) -> str:
+    """Returns the default codec of a large model. A short run has no later rounds to make up for coarse steps."""
+    return DEFAULT_CODEC if rounds is None or rounds >= 10 else "int8" if rounds >= 3 else "float32"
+
+
 def resolve_consensus(
     local_steps: int, codec: str | None, outer_lr: float | None, outer_momentum: float | None
 ) -> Consensus:

@@ -8,7 +8,7 @@ from p2pnode.aggregation import registry as rules
 from p2pnode.config.alternatives import with_tried_recipes
 from p2pnode.config.recipe import require_own_steps, require_preconditioner
 from p2pnode.config.recipe_templates import RecipeTemplate
-from p2pnode.config.settings import private_defaults
+from p2pnode.config.settings import defaults, private_defaults
 from p2pnode.config.settings.declaration import Choices, Facts
 from p2pnode.config.settings.table import OPTIONS, SCHEDULE, prefers_rounds, require_compatible
 from p2pnode.config.site.disclosure import noise_notes
@@ -53,6 +53,7 @@ def genesis_values(chosen: Choices, facts: Facts, schedule: Schedule) -> tuple[d
     notes = [*_of_recipe(chosen), *require_compatible(chosen)]
     if chosen.privacy is not None and facts.sites:
         chosen |= private_defaults.fitted(chosen, schedule(chosen.template, {}), notes.append)
+    is_codec_open = chosen.codec is None
     for name, entry in OPTIONS.items():
         if chosen[name] is entry.open and name in facts.wishes:
             chosen |= {name: facts.wishes[name]}
@@ -62,6 +63,8 @@ def genesis_values(chosen: Choices, facts: Facts, schedule: Schedule) -> tuple[d
     if facts.own_optimiser or facts.source == "script":  # The user's optimizer keeps its own schedule.
         chosen |= {"lr_cooldown": 0.0}
     chosen |= schedule(replace(chosen.template, local_steps=chosen.gradients), {one: chosen[one] for one in SCHEDULE})
+    if is_codec_open:  # Only the schedule says how many rounds there are.
+        chosen |= {"codec": defaults.codec(chosen, notes.append)}
     chosen |= {"average_samples": chosen.average_samples or None, "lr_cooldown": chosen.lr_cooldown or 0.0}
     chosen |= {"proximal": chosen.proximal or None}
     if chosen.rule is not None and is_code_reference(chosen.rule):

@@ -13,7 +13,7 @@ from typing import Any
 
 from p2pnode.legacy.genesis import FIRST_TRAINING
 
-REVISION = 10
+REVISION = 11
 """The revision of the arithmetic that all members compute in a round or a step. Every new genesis states it."""
 
 Values = dict[str, Any]
@@ -121,4 +121,23 @@ def _to_revision_10(genesis: Values) -> Values | None:
     return genesis | {"recipe": recipe | {"revision": 10}} if has_changed else None
 
 
-_STEPS: tuple[Callable[[Values], Values | None], ...] = (_to_revision_9, _to_revision_10)
+def _to_revision_11(genesis: Values) -> Values | None:
+    """The inner products of `consensus` are those of integers, and quantized updates have seams.
+
+    Under masks, only an outer step with momentum takes such products. Newton's method has none.
+    """
+    recipe, training = genesis["recipe"], genesis["training"]
+    if recipe["name"] != "consensus" or (recipe.get("revision") or 1) >= 11:
+        return None
+    if recipe.get("secure_aggregation"):
+        is_default = recipe.get("outer_momentum") is None
+        if training.get("newton") or not (
+            recipe.get("outer_momentum") or (is_default and not recipe.get("shared_noise"))
+        ):
+            return None
+    if training.get("newton") and genesis.get("left_out") is None:
+        genesis = genesis | {"training": training | {"steps": training["steps"] + 40}}
+    return genesis | {"recipe": recipe | {"revision": 11}}
+
+
+_STEPS: tuple[Callable[[Values], Values | None], ...] = (_to_revision_9, _to_revision_10, _to_revision_11)

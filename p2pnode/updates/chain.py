@@ -5,13 +5,14 @@ other member has a say. A later sub-round branches off it: its vector has the ru
 which the next difference would have to take out again.
 
 Rounding must not hide what the sites' code does to single weights, because the peers read that from the proposals. So
-zeros, the ends of each tensor's range, and weights that the site has not changed stay exact.
+zeros, the ends of each tensor's range, and weights that the site has not changed stay exact. A block rounds the weights
+of only one tensor, so that no tensor's precision depends on another.
 docs/specification/differences.md has the bound on the error of the others.
 """
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 
 import numpy as np
@@ -60,7 +61,7 @@ class Chain:
         self._allocate = allocate
         self._format = DifferenceFormat(codec, length)
         self._kernel = rounding_kernel(self._format.codec)
-        self._segments = segments
+        self._segments = [*_without_shared_blocks(segments)]
         self._base: tuple[int, Digest, Vector] | None = None
         self._adopted: tuple[int, Vector | None] = -1, None
         """This holds the step that follows the last completed one, with the model from which it begins."""
@@ -114,6 +115,15 @@ class Chain:
                 self._format.codec.set_spare(blocks, corrected)
                 exact_values.append(weights[corrected].view(np.uint8))
         return proposal[: len(model)], np.concatenate([codes, *exact_values])
+
+
+def _without_shared_blocks(segments: Sequence[slice]) -> Iterator[slice]:
+    """Leaves out the first weights of a segment that share a block, and so its step, with an earlier segment."""
+    taken = 0
+    for segment in segments:
+        if (start := max(segment.start, taken)) < segment.stop:
+            yield slice(start, segment.stop)
+            taken = padded(segment.stop)
 
 
 class _FrozenWeights:

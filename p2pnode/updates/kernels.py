@@ -78,6 +78,12 @@ def span_buffer(length: int) -> Vector:
     return np.empty(min(SPAN, padded(length)), np.float32)
 
 
+def aligned(length: int) -> Array:
+    """Returns `length` float64 zeros that begin at a cache line of 64 bytes. A load across two takes twice as long."""
+    memory = np.zeros(length + 8)
+    return memory[-memory.ctypes.data % 64 // 8 :][:length]
+
+
 @contextmanager
 def ieee_arithmetic() -> Iterator[None]:
     """Makes this thread keep subnormal numbers, as IEEE 754 prescribes, for the duration of a `with` block.
@@ -140,8 +146,13 @@ def trimmed_mean(rows: Vector, trimmed: int, out: Vector) -> None:
 
     In each coordinate, the `trimmed` lowest and the `trimmed` highest numbers are dropped, and the others are averaged.
     """
+    mean_of_ranks(rows, trimmed, len(rows) - trimmed, out)
+
+
+def mean_of_ranks(rows: Vector, first: int, stop: int, out: Vector) -> None:
+    """Sorts the rows' numbers in each coordinate, and writes the mean of the ranks first, …, stop − 1 into `out`."""
     assert rows.shape[1:] == out.shape
-    kernel = llvm.kernel(llvm.FLOAT32, len(rows), 1, llvm.mean_of_ranks(trimmed, len(rows) - trimmed))
+    kernel = llvm.kernel(llvm.FLOAT32, len(rows), 1, llvm.mean_of_ranks(first, stop))
     kernel.bind([row.ctypes.data for row in rows], [out.ctypes.data])(0, len(out))
 
 

@@ -1,12 +1,14 @@
 """Defines the bytes of an unmasked update, its *payload*, and encodes, checks and decodes them.
 
 A payload begins with the sender's numbers of local steps and of samples (`Claim`). The encoded blocks of the update
-follow.
+follow, and then its `seams` as float32.
 """
 
+import math
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
+from itertools import accumulate
 from typing import NamedTuple
 
 import numpy as np
@@ -16,10 +18,12 @@ from p2pnode.aggregation.kernels import threads
 from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
-from p2pnode.updates.codecs import CODECS
-from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
-from p2pnode.updates.decoding import Decoder
+from p2pnode.updates.codecs import CODECS, FINEST, FLOATS
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
+from p2pnode.updates.decoding import Encoded
 from p2pnode.updates.kernels import BLOCK, CHUNK, SPAN, chunks, padded, span_buffer, spans, whole_blocks
+from p2pnode.updates.products import write_products
+from p2pnode.updates.seams import coordinates_of, seams_of
 
 _CLAIM = struct.Struct("<QQ")
 
@@ -54,7 +58,8 @@ class UpdateFormat:
     Args:
         codec: the name of the encoding, a key of `CODECS`.
         length: the number of the model's exchanged parameters.
-        shapes: those of the model's tensors, in their order. Without them, the model counts as one tensor.
+        shapes: those of the model's tensors, in their order. Without them, the model counts as one tensor. Such a
+            format reads the first `nbytes` of any payload of this length, which have its seams only as codes.
 
     Attributes:
         nbytes: the size of every payload, in bytes.
@@ -62,9 +67,11 @@ class UpdateFormat:
     """
 
     def __init__(self, codec: str, length: int, shapes: Shapes = ()) -> None:
-        self.codec = CODECS[codec]
+        self.codec, self._finest = CODECS[codec], FINEST[codec]
         self.length, self.shapes = length, shapes
-        self.nbytes = self._offset(length)
+        self._seams = seams_of(accumulate(map(math.prod, shapes)) if self.codec is not FLOATS else (), length)
+        self._seams_start = self._offset(length)
+        self.nbytes = self._seams_start + len(self._seams) * FLOATS.block_bytes
         self.compressible_bytes = length // BLOCK * (self.codec.block_bytes - self.codec.compressed_bytes)
 
     def is_valid(self, payload: Bytes) -> bool:
@@ -80,7 +87,7 @@ class UpdateFormat:
             if not self.codec.is_valid(blocks := self.blocks(payload, part)):
                 return False
             scratch.touched(blocks)
-        return True
+        return not len(self._seams) or FLOATS.is_valid(payload[self._seams_start :])
 
     def claim(self, payload: Bytes) -> Claim:
         """Returns the numbers of local steps and of samples that the sender states at the head of a payload."""
@@ -98,15 +105,14 @@ class UpdateFormat:
             out: a contiguous array of shape (nbytes,) that receives the payload and is returned. By default a new one
                 is allocated.
         """
-        return self._encode(vector, claim, out, subtracts=False)
+        return self._encode(self.codec, vector, claim, out, subtracts=False)
 
-    def take(self, residual: Vector, claim: Claim, out: Bytes | None = None) -> Bytes:
+    def take(self, residual: Vector, claim: Claim, out: Bytes | None = None, *, finest: bool = False) -> Bytes:
         """Encodes `residual` as an update, returns the payload, and leaves only the encoding's error in `residual`.
 
-        The caller adds its next change of the model to that remainder, so the next update makes up for the error. This
-        is error feedback (arXiv 1901.09847). The arguments are those of `encode`.
+        With `finest`, `int2` uses all four bits of its blocks. The other arguments are those of `encode`.
         """
-        return self._encode(residual, claim, out, subtracts=True)
+        return self._encode(self._finest if finest else self.codec, residual, claim, out, subtracts=True)
 
     def decode(self, payload: Bytes) -> Vector:
         """Decodes a valid payload, and returns the whole update as a new float32 vector of shape (d,)."""
@@ -118,12 +124,13 @@ class UpdateFormat:
     def sample(self, payloads: Sequence[Bytes], coordinates: NDArray[np.int64]) -> Vector:
         """Returns a few coordinates of each valid payload, as rows. It decodes only the blocks that hold them."""
         blocks, places = np.unique(coordinates // BLOCK, return_inverse=True)
-        decoder, decoded = Decoder(self.codec, 1), np.empty(len(blocks) * BLOCK, np.float32)
+        decoded = np.empty(len(blocks) * BLOCK, np.float32)
         rows, at = np.empty((len(payloads), len(coordinates)), np.float32), places * BLOCK + coordinates % BLOCK
         for payload, row in zip(payloads, rows, strict=True):
-            encoded = payload[_CLAIM.size :].reshape(-1, self.codec.block_bytes)[blocks]
+            encoded = payload[_CLAIM.size : self._seams_start].reshape(-1, self.codec.block_bytes)[blocks].ravel()
+            seams = payload[self._seams_start :]
+            Encoded(self.codec, len(decoded), [encoded], [seams], self._seam_of[blocks]).decode(decoded)
             scratch.touched(payload)
-            decoder.decode([encoded.ravel()], len(decoded), decoded)
             row[:] = decoded[at]
         return rows
 
@@ -162,7 +169,7 @@ class UpdateFormat:
         threads.share(multiply, spans(wave.stop - wave.start))
         return table
 
-    def _encode(self, vector: Vector, claim: Claim, out: Bytes | None, *, subtracts: bool) -> Bytes:
+    def _encode(self, codec: Codec, vector: Vector, claim: Claim, out: Bytes | None, *, subtracts: bool) -> Bytes:
         """Encodes the claim and the vector into a payload, and returns it.
 
         If `subtracts` is true, the decoded payload is subtracted from `vector` in place, which leaves the encoding's
@@ -172,23 +179,41 @@ class UpdateFormat:
         assert (vector.shape, payload.shape, payload.dtype) == ((self.length,), (self.nbytes,), np.dtype(np.uint8))
         _CLAIM.pack_into(payload.data, 0, *claim)
 
+        if len(self._seams):
+            seams = whole_blocks(vector[coordinates_of(self._seams, self.length)].astype(np.float32))
+            FLOATS.encode(
+                seams.clip(-MAGNITUDE_MAX, MAGNITUDE_MAX) if subtracts else seams, payload[self._seams_start :]
+            )
+
         def encode(left: Iterator[slice]) -> None:
-            decoder, sent = Decoder(self.codec, 1), span_buffer(self.length)
+            sent = span_buffer(self.length)
             for span in left:
                 part, blocks = vector[span], self.blocks(payload, span)
                 # The codec cannot send more than this limit, so an unclipped remainder could add up to infinity.
                 if subtracts:
                     np.clip(part, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=part)
                 values = whole_blocks(np.ascontiguousarray(part, np.float32))
-                self.codec.encode(values, blocks)
+                codec.encode(values, blocks)
                 if subtracts:
-                    decoder.decode([blocks], len(part), sent[: len(values)])
+                    self.encoded([payload], span).decode(sent[: len(values)])
                     part -= sent[: len(part)]
                 scratch.touched(part)
                 scratch.touched(blocks)
 
         threads.share(encode, spans(self.length))
         return payload
+
+    def encoded(self, payloads: Sequence[Bytes], span: slice) -> Encoded:
+        """Returns views of what the payloads have for the coordinates `span`, which must begin at a block's start."""
+        blocks, seams = [self.blocks(one, span) for one in payloads], [one[self._seams_start :] for one in payloads]
+        seam_of = self._seam_of[span.start // BLOCK : padded(span.stop) // BLOCK]
+        return Encoded(self.codec, span.stop - span.start, blocks, seams, seam_of)
+
+    @cached_property
+    def _seam_of(self) -> NDArray[np.int32]:
+        seam_of = np.full(padded(self.length) // BLOCK, -1, np.int32)
+        seam_of[self._seams] = range(len(self._seams))
+        return seam_of
 
     def blocks(self, payload: Bytes, chunk: slice) -> Bytes:
         """Returns a view of the payload's bytes that encode the coordinates `chunk`, which must begin at a block's
@@ -210,41 +235,35 @@ class Reader:
 
     def __init__(self, form: UpdateFormat, payloads: Sequence[Bytes]) -> None:
         self._form, self._payloads = form, payloads
-        self._decoder = Decoder(form.codec, len(payloads))
 
     def decode(self, span: slice, out: Vector) -> None:
         """Decodes the coordinates `span` of each update into one row of `out`, padded with zeros to whole blocks."""
-        self._read(self._decoder.decode, span, out)
+        self._read(Encoded.decode, span, out)
 
     def weighted_sum(self, span: slice, weights: Array, out: Vector) -> None:
         """Writes the weighted sum of the updates, for the coordinates `span`, into `out`, padded with zeros to whole
         blocks.
         """
-        self._read(self._decoder.weighted_sum, span, weights, out)
+        self._read(Encoded.weighted_sum, span, weights, out)
 
     def products(self, span: slice, out: Array, plain: Vector | None, scales: Scales | None) -> None:
         """Writes the updates' inner products within each chunk of `span` into `out`, of shape (chunks, n, n).
 
         If `plain` is given, this whole, unencoded vector is the last of the n rows.
         """
-        part = None if plain is None else plain[span.start : padded(span.stop)]
+        rows = [] if plain is None else [plain[span.start : padded(span.stop)]]
         factors = None
         if scales is not None:
             scales(span, factors := self._scales[: padded(span.stop) - span.start])
-        self._read(self._decoder.products, span, out, part, factors)
-        if part is not None:
-            scratch.touched(part)
-
-    def fold(self, span: slice, places: NDArray[np.int32], factors: Vector, sums: Vector) -> None:
-        """Adds the coordinates `span` of each update to its row of `sums`; see `Decoder.fold`."""
-        self._read(self._decoder.fold, span, places, factors, sums)
+        self._read(write_products, span, rows, factors, out)
+        for row in rows:
+            scratch.touched(row)
 
     @cached_property
     def _scales(self) -> Vector:
         return span_buffer(self._form.length)
 
     def _read(self, kernel: Callable[..., None], span: slice, *arguments: object) -> None:
-        blocks = [self._form.blocks(payload, span) for payload in self._payloads]
-        kernel(blocks, span.stop - span.start, *arguments)
-        for one in blocks:
+        kernel(encoded := self._form.encoded(self._payloads, span), *arguments)
+        for one in encoded.blocks:
             scratch.touched(one)

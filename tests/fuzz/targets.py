@@ -611,6 +611,7 @@ def _peer_scores_samples():
 
 
 _UPDATES = [UpdateFormat(codec, len(VECTOR)) for codec in CODECS]
+_UPDATES.append(UpdateFormat("int2", len(VECTOR), [(1,), (len(VECTOR) - 1,)]))
 
 
 def _reads_update(data):

@@ -70,4 +70,6 @@ def test_best_model_and_residual_are_files_and_a_restart_maps_its_checkpoint(tmp
     assert restarted.scores.best.vector.any()
     mapped = [loaded[0].tensors[name] for name in ("model", "outer_momentum", "best_model")]
     assert not any(array.flags.writeable for array in mapped)
-    assert not any(array.flags.owndata for array in (restarted.scores.best.vector, restarted.replica.update._residual))
+    assert not any(
+        array.flags.owndata for array in (restarted.scores.best.vector, restarted.replica.update._feedback.residual)
+    )

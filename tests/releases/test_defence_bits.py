@@ -1,8 +1,9 @@
 """Each rule computes the bits that a release computed, in every round of an attacked run.
 
 Members of one network may run different releases, and a home resumes under a later one. So a digest in
-`defence_bits.json` may change only with a step in `p2pnode.legacy.upgrades` that makes its network outdated. To add a
-run, let the release compute its digests:
+`defence_bits.json` may change only with a step in `p2pnode.legacy.upgrades` that makes its network outdated. The
+exception is how a sender of `trimmed` rounds its proposal, which no peer repeats. To add a run,
+let the release compute its digests:
 
     PYTHONPATH=RELEASE:. python -P -m tests.releases.test_defence_bits > tests/releases/defence_bits.json
 """
@@ -87,7 +88,7 @@ def name_of(run, options):
 def digests(run, options):
     """Returns one digest for each part of the state, over all rounds. A float64 holds each float32 exactly."""
     hashes = defaultdict(sha256)
-    for state in run(revision=10, **options):
+    for state in run(revision=11, **options):
         for part, values in state.items():
             numbers = np.ascontiguousarray(values, "<f8")
             assert np.isfinite(numbers).all()

@@ -49,6 +49,8 @@ RUNS = {
     ("fab99b31", "masks"): (MASKED, 0.080),
     ("485df072", "judged"): (HUBER, 0.078),
     ("485df072", "trimmed"): (None, 0.078),
+    ("ebfd63c9", "bits"): (HUBER, 0.0795),
+    ("ebfd63c9", "trimmed"): (None, 0.0811),
 }
 """The rule after the upgrade, or None if the run needs no upgrade; and the loss with which its own release ends it."""
 
@@ -120,6 +122,10 @@ def test_upgrade_loses_nothing_at_any_crash(frozen, crashes):
     home = Home(frozen / "a")
     old = Genesis.load(home.genesis)
 
+    stages = [old]
+    while (following := stages[-1].upgraded()) is not None:
+        stages.append(following)
+
     def upgrade():
         genesis = opened(home)
         return genesis, earlier_sums(home, genesis) if old.recipe.secure_aggregation else None
@@ -132,7 +138,7 @@ def test_upgrade_loses_nothing_at_any_crash(frozen, crashes):
     before = {path: data for path, data in before.items() if path.name != "genesis.json"}
     for _ in crashes(home, lambda: outcomes.append(upgrade())):
         cases += 1
-        assert Genesis.load(home.genesis) in (old, old.upgraded(), old.up_to_date)
+        assert Genesis.load(home.genesis) in stages
         assert upgrade() == outcomes[0]
         assert kept().items() >= before.items()
         assert Genesis.load(home.ended_genesis(old.network.hex())) == old

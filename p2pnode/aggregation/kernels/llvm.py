@@ -498,6 +498,27 @@ def prefetch(builder: Value, address: Value) -> None:
     builder.call(builder.module.declare_intrinsic("llvm.prefetch.p0", fnty=signature), [address, *arguments])
 
 
+def prefetch_ahead(builder: Value, address: Value, nbytes: int) -> None:
+    """Emits hints for a loop that reads `nbytes` at `address` in each turn. A CPU by itself follows only a few rows."""
+    for offset in range(8 * nbytes, 9 * nbytes, 64):
+        prefetch(builder, at(builder, address, offset, ir.IntType(8)))
+
+
+def reduced(builder: Value, operation: str, integers: Value) -> Value:
+    """Emits code that combines the elements of a vector of integers by an `operation` of LLVM, such as "add"."""
+    kind = integers.type
+    name = f"llvm.vector.reduce.{operation}.v{kind.count}i{kind.element.width}"
+    return builder.call(builder.module.declare_intrinsic(name, fnty=ir.FunctionType(kind.element, [kind])), [integers])
+
+
+def pairwise_sum(builder: Value, floats: Value) -> Value:
+    """Emits code that adds the upper half of a vector to its lower half until one number is left, and returns that."""
+    while count := floats.type.count // 2:
+        halves = (ir.VectorType(ir.IntType(32), count)([*range(first, first + count)]) for first in (0, count))
+        floats = builder.fadd(*(builder.shuffle_vector(floats, floats, one) for one in halves))
+    return builder.extract_element(floats, type_index(0))
+
+
 def splat(builder: Value, number: Value, lanes: int) -> Value:
     """Emits code that copies a number into each of the `lanes` elements of a vector, and returns that LLVM vector."""
     one = builder.insert_element(ir.VectorType(number.type, 1)(None), number, type_index(0))

@@ -7,7 +7,7 @@ from p2pnode.aggregation import registry as rules
 from p2pnode.aggregation.weight_cap import weight_cap
 from p2pnode.config import class_shares as shares
 from p2pnode.config import newton
-from p2pnode.config.consensus import COORDINATE_RULES, DEFAULT_CODEC
+from p2pnode.config.consensus import COORDINATE_RULES, codec_for
 from p2pnode.config.settings import differences
 from p2pnode.config.settings.declaration import Choices, Tell
 from p2pnode.findings import Finding
@@ -108,7 +108,7 @@ def codec(c: Choices, _tell: Tell) -> str | None:
     is_small = c.facts.parameters is not None and c.facts.parameters <= SMALL_MODEL
     if not c.rounds:
         return None if is_small or c.facts.parameters is None else differences.default_codec(c)
-    return None if c.secure_aggregation else "float32" if is_small else DEFAULT_CODEC
+    return None if c.secure_aggregation else "float32" if is_small else codec_for(c.steps)
 
 
 def outer_momentum(c: Choices, tell: Tell) -> float | None:

@@ -81,9 +81,9 @@ def _keeps_rule(old: Choices, new: Choices) -> bool:
 
 
 def _keeps_codec(old: Choices, new: Choices) -> bool:
-    """In `trimmed`, the default is chosen anew, and any other codec gives way to a wire, to slices and to circles."""
+    """The default is chosen anew. In `trimmed`, any other codec gives way to a wire, to slices and to circles."""
     if new.rounds or not with_recipe(old, new):
-        return _with_masks(old, new)
+        return _with_masks(old, new) and old.codec != consensus.codec_for(old.steps)
     is_default = differences.resolved_codec(old.codec, old.facts.f) == differences.default_codec(old)
     return not is_default and "wire" not in new.given and differences.allows(new)
 
@@ -449,7 +449,8 @@ class RecipeFields(GenesisTable):
     codec: Annotated[
         str | None,
         Setting(
-            f"Encoding of updates in consensus: {', '.join(consensus.CODECS)}; default: {consensus.DEFAULT_CODEC}. "
+            f"Encoding of updates in consensus: {', '.join(consensus.CODECS)}; default: {consensus.DEFAULT_CODEC}, "
+            "but int8 below ten rounds, and float32 below three. "
             "In trimmed, of a model's difference from the sender's last one: int4, or int8 if f > 1; float32 sends "
             "whole models. A new network with a small model has float32. "
             "Without --recipe, this option selects consensus.",

@@ -7,29 +7,28 @@ and the places could pull where the fold is blind, so both follow from a node's 
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
 import numpy as np
 from blake3 import blake3
-from numpy.typing import NDArray
 
 from p2pnode.aggregation.gradient_sizes import rectangles
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
+from p2pnode.defence.stages.fold_kernel import STRIP, Groups, Side
 from p2pnode.defence.updates import Updates
-from p2pnode.updates.codecs import CODECS
-from p2pnode.updates.decoding import Decoder
-from p2pnode.updates.kernels import SPAN, padded, spans
-from p2pnode.updates.payload import Reader
-
-type Shapes = Sequence[Sequence[int]]
+from p2pnode.updates.kernels import chunks, padded
+from p2pnode.updates.payload import Reader, Shapes
 
 ROWS, COLUMNS = 32, 128
 """The most that a folded matrix has. A side that is no longer stays as it is."""
 
 MAGNITUDE_MAX = 1e15
 """A judge clamps folded numbers to this size, since the products of larger ones could overflow."""
+
+_SPAN = 2**18
+"""So many numbers of a vector are folded at once, while they are in the processor's cache."""
 
 
 class Stack(NamedTuple):
@@ -43,13 +42,6 @@ class Stack(NamedTuple):
         return folded[..., self.numbers].reshape(*folded.shape[:-1], *self.shape)
 
 
-class _Side(NamedTuple):
-    """What each row, or each column, adds to the place of its numbers, and the sign that it gives them."""
-
-    places: NDArray[np.int32]
-    signs: NDArray[np.int8]
-
-
 class Fold:
     """A linear map from the tensors of these shapes to `width` numbers, which form the `stacks`.
 
@@ -59,11 +51,10 @@ class Fold:
 
     def __init__(self, shapes: Shapes, secret: bytes) -> None:
         matrices = _matrices(shapes)
-        self._widths = [width for _, width in matrices]
-        self._bounds = [0, *accumulate(map(math.prod, matrices))]
+        self._length = sum(map(math.prod, matrices))
         self.stacks: list[Stack] = []
         self.width = 0
-        self._sides: dict[int, tuple[_Side, _Side]] = {}
+        self._sides: dict[int, tuple[Side, Side]] = {}
         self.name = blake3(secret, derive_key_context="p2pnode name of a fold").hexdigest(4)
         folded = _folded_shapes(matrices)
         for rows, columns in dict.fromkeys(folded):
@@ -74,7 +65,8 @@ class Fold:
                 self._sides[index] = left._replace(places=self.width + columns * left.places), right
                 self.width += rows * columns
             self.stacks.append(Stack(slice(start, self.width), (len(alike), rows, columns)))
-        self._only_map = self._map(0, length) if 0 < (length := self._bounds[-1]) <= SPAN else None
+        self._columns = _joined([self._sides[index][1] for index in range(len(matrices))])
+        self._spans = [*_grouped(matrices, [self._sides[index][0] for index in range(len(matrices))])]
 
     def of(self, updates: Updates) -> Vector:
         """Takes one pass over the updates, and returns them folded, as rows.
@@ -82,42 +74,56 @@ class Fold:
         Adam's update is a force divided by the gradient size. So if the round has such sizes, a product of two folded
         updates counts each weight by 1 plus its size. The 1 covers the weights that have hardly any gradient.
         """
-        assert updates.form.length == self._bounds[-1]
-        reader = Reader(updates.form, updates.payloads)
-        sums = np.zeros((len(updates.payloads), self.width), np.float32)
-        for span in spans(updates.form.length):
-            places, factors = self._only_map or self._map(span.start, span.stop)
+        assert updates.form.length == self._length
+        readers = [Reader(updates.form, [payload]) for payload in updates.payloads]
+        sums, (buffer, factors) = np.zeros((len(readers), self.width), np.float32), self._buffers(2)
+        for span, groups in self._spans:
+            numbers = buffer[: padded(span.stop) - span.start]
             if updates.sizes is not None:
-                updates.sizes.read(span, scales := np.empty_like(factors))
-                scales += 1
-                factors = np.multiply(np.sqrt(scales, out=scales), factors, out=scales)
-            reader.fold(span, places, factors, sums)
+                updates.sizes.read(span, factors)
+                np.sqrt(np.add(factors, 1, out=factors), out=factors)
+            for reader, row in zip(readers, sums, strict=True):
+                reader.decode(span, numbers)
+                if updates.sizes is not None:
+                    numbers *= factors[: len(numbers)]
+                groups.add(buffer, self._columns, row)
         sums *= updates.shortening.astype(np.float32)[:, None]
         return sums
 
     def of_models(self, models: Sequence[WireVector], origin: Vector) -> Vector:
         """Returns the folded differences of these models from the origin, as rows. It converts a span at a time."""
-        decoder, sums = Decoder(CODECS["float32"], 1), np.zeros((len(models), self.width), np.float32)
-        buffer = np.zeros(padded(min(len(origin), SPAN)), np.float32)
-        for span in spans(len(origin)):
-            (places, signs), length = self._only_map or self._map(span.start, span.stop), span.stop - span.start
-            buffer[length:] = 0
+        assert len(origin) == self._length
+        sums, (buffer,) = np.zeros((len(models), self.width), np.float32), self._buffers(1)
+        for span, groups in self._spans:
             for model, row in zip(models, sums, strict=True):
                 with np.errstate(over="ignore"):
-                    np.subtract(from_wire(model, span), origin[span], out=buffer[:length])
-                decoder.fold([buffer[: len(signs)].view(np.uint8)], length, places, signs, row[None])
+                    np.subtract(from_wire(model, span), origin[span], out=buffer[: span.stop - span.start])
+                groups.add(buffer, self._columns, row)
         return np.fmax(np.fmin(sums, MAGNITUDE_MAX), -MAGNITUDE_MAX)  # A sum that has overflowed may be NaN.
 
-    def _map(self, start: int, stop: int) -> tuple[NDArray[np.int32], Vector]:
-        """Returns the place and the sign of each of these weights, and zeros up to the end of their last block."""
-        places, signs = np.empty(padded(stop) - start, np.int32), np.empty(padded(stop) - start, np.float32)
-        places[stop - start :], signs[stop - start :] = 0, 0
-        for index, rows, columns, piece in rectangles(self._bounds, self._widths, slice(start, stop)):
-            (left, right), height = self._sides[index], rows.stop - rows.start
-            np.add(left.places[rows, None], right.places[columns], out=places[piece].reshape(height, -1))
-            row_signs, column_signs = left.signs[rows].astype(np.float32), right.signs[columns].astype(np.float32)
-            np.multiply(row_signs[:, None], column_signs, out=signs[piece].reshape(height, -1))
-        return places, signs
+    def _buffers(self, count: int) -> Vector:
+        return np.zeros((count, min(_SPAN, padded(self._length)) + STRIP), np.float32)
+
+
+def _grouped(matrices: Sequence[tuple[int, int]], sides: Sequence[Side]) -> Iterator[tuple[slice, Groups]]:
+    """Yields each span of a flat vector with its groups of rows. `sides` has the rows of each matrix."""
+    bounds, widths = [0, *accumulate(map(math.prod, matrices))], [width for _, width in matrices]
+    first_columns = [0, *accumulate(widths)]
+    for span in chunks(bounds[-1], _SPAN):
+        members, tables, done = [], [], 0
+        for index, rows, columns, piece in rectangles(bounds, widths, span):
+            order, width = np.argsort(sides[index].places[rows], kind="stable"), columns.stop - columns.start
+            places, counts = np.unique(sides[index].places[rows], return_counts=True)
+            members.append(Side((piece.start + width * order).astype(np.int32), sides[index].signs[rows][order]))
+            stops, first_column = done + counts.cumsum(), first_columns[index] + columns.start
+            tables.append(np.stack(np.broadcast_arrays(stops - counts, stops, width, first_column, places), axis=1))
+            done += len(order)
+        yield span, Groups(_joined(members), np.concatenate(tables, dtype=np.int64))
+
+
+def _joined(sides: Sequence[Side]) -> Side:
+    places, signs = [one.places for one in sides], [one.signs for one in sides]
+    return Side(np.concatenate([np.empty(0, np.int32), *places]), np.concatenate([np.empty(0, np.int8), *signs]))
 
 
 def _matrices(shapes: Shapes) -> list[tuple[int, int]]:
@@ -142,10 +148,10 @@ def _folded_shapes(matrices: Sequence[tuple[int, int]]) -> list[tuple[int, int]]
         rows, columns = rows // 2, columns // 2
 
 
-def _side(length: int, places: int, key: bytes) -> _Side:
+def _side(length: int, places: int, key: bytes) -> Side:
     """Deals so many rows or columns out evenly to the places."""
     if length == places:
-        return _Side(np.arange(length, dtype=np.int32), np.ones(length, np.int8))
+        return Side(np.arange(length, dtype=np.int32), np.ones(length, np.int8))
     random = np.frombuffer(blake3(key, derive_key_context="p2pnode fold").digest(4 * length), "<u4")
     order = np.argsort(random >> 1, kind="stable")
-    return _Side((order % places).astype(np.int32), 1 - 2 * (random & 1).astype(np.int8))
+    return Side((order % places).astype(np.int32), 1 - 2 * (random & 1).astype(np.int8))

@@ -37,8 +37,9 @@ from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.round_settings import Consensus
 from p2pnode.updates import kernels
-from p2pnode.updates.codecs import CODECS
-from p2pnode.updates.decoding import Decoder
+from p2pnode.updates.codecs import FLOATS
+from p2pnode.updates.decoding import Encoded
+from p2pnode.updates.products import write_products
 
 MOMENTUM_REACH = 0.8
 """The longest momentum that a round inherits from the previous one, as a multiple of the median norm of its updates.
@@ -228,7 +229,7 @@ class OuterStep:
 
         def multiply(span: slice, g: Vector, m: Vector) -> None:
             out = table[span.start // kernels.CHUNK : -(-span.stop // kernels.CHUNK)]
-            Decoder(CODECS["float32"], 1).products([g.view(np.uint8)], len(g), out, m)
+            write_products(Encoded(FLOATS, len(g), (), (), np.empty(0, np.int32)), (g, m), None, out)
 
         self._each_span(direction, multiply)
         return Products(*(math.fsum(table[:, i, j]) for i, j in ((0, 0), (0, 1), (1, 1))))

@@ -43,18 +43,21 @@ class SupportedMoves(Aggregate):
     products = None
 
     def reader(self) -> Callable[[slice, Vector], None]:
-        payloads, f = self.updates.payloads, self.updates.f
-        read_aggregate, updates = super().reader(), Reader(self.updates.form, payloads)
+        form, q, f = self.updates.form, len(self.updates.payloads), self.updates.f
+        read_aggregate, updates = super().reader(), Reader(form, self.updates.payloads)
+        memory = np.empty((q + 2) * min(kernels.CHUNK, kernels.padded(form.length)), np.float32)
 
         def read(span: slice, out: Vector) -> None:
             read_aggregate(span, out)
             for part in kernels.chunks(span.stop - span.start):
                 moves = out[part.start :][: kernels.CHUNK]
-                rows = np.empty((len(payloads), len(moves)), np.float32)
+                rows = memory[: (q + 2) * len(moves)].reshape(q + 2, -1)
+                rows, (low, high) = rows[:q], rows[q:]
                 updates.decode(slice(span.start + part.start, span.start + part.stop), rows)
-                rows.sort(axis=0)
-                low, high = np.minimum(rows[f], 0), np.maximum(rows[-1 - f], 0)
-                np.clip(moves, SUPPORT_ROOM * low, SUPPORT_ROOM * high, out=moves)
+                kernels.mean_of_ranks(rows, f, f + 1, low)
+                kernels.mean_of_ranks(rows, q - 1 - f, q - f, high)
+                np.maximum(moves, SUPPORT_ROOM * np.minimum(low, 0, out=low), out=moves)
+                np.minimum(moves, SUPPORT_ROOM * np.maximum(high, 0, out=high), out=moves)
                 moves += 0  # Machines differ in which of −0 and 0 is the smaller one. This turns both into 0.
 
         return read

@@ -22,6 +22,7 @@ from p2pnode.testbed.harness.sites import Sites, Update, initial_vector
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.gradient_weighting.weighting import Weighting
 from p2pnode.updates.codecs.codec import Bytes
+from p2pnode.updates.feedback import ErrorFeedback
 from p2pnode.updates.payload import Claim
 
 
@@ -55,7 +56,8 @@ class Consensus:
         self._size_format = SizeFormat(self._shapes)
         self._weightings = [Weighting(sites.exchanged, one, committee.f, training.steps) for one in self._nodes]
         self._sizes = np.zeros((committee.n, self._size_format.nbytes), np.uint8)
-        self._residuals = [np.zeros(len(self.vector), np.float32) for _ in self._nodes]
+        residuals = (np.zeros(len(self.vector), np.float32) for _ in self._nodes)
+        self._feedbacks = [ErrorFeedback(self.common.format, training.steps, one) for one in residuals]
         self._payloads: dict[PeerId, Bytes] = {}
         self._insider = insider_of_rounds(self.common, committee.n, self._colluders)
         self._judges = self._new_judges(committee.n, seed) if self.common.needs_opinions else {}
@@ -96,7 +98,8 @@ class Consensus:
 
     def _encoded(self, step: int, member: PeerId, update: Update) -> Bytes:
         """Weighs an honest update, and encodes it together with the rounding error of the member's last one."""
-        weighting, residual, whole = self._weightings[member], self._residuals[member], slice(0, len(self.vector))
+        weighting, feedback = self._weightings[member], self._feedbacks[member]
+        residual, whole = feedback.residual, slice(0, len(self.vector))
         if (factors := weighting.factors(step, update.reading)) is None:
             residual += update.change.numpy()
         else:
@@ -105,7 +108,7 @@ class Consensus:
             if factors.excess:
                 factors.take_back(update.change, whole, torch.from_numpy(residual))
         weighting.state_sizes(self._sizes[member], trained=True)
-        return self.common.format.take(residual, update.claim)
+        return feedback.take(step, update.claim)
 
     def aggregate(self, step: int, vectors: Mapping[PeerId, Tensor]) -> None:
         form, payloads = self.common.format, self._payloads

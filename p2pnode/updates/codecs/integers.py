@@ -14,7 +14,7 @@ import numpy as np
 from llvmlite import ir
 from numpy.typing import NDArray
 
-from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, splat, type_index
+from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, pairwise_sum, reduced, splat, type_index
 from p2pnode.arrays.vectors import Vector
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
 from p2pnode.updates.kernels import BLOCK, compiled, for_each, run
@@ -102,10 +102,11 @@ class Integers(Codec):
         """Emits code that quantizes the 128 floats at the address `numbers` into the bytes at the address `block`."""
         scale, codes = block, at(builder, block, _SCALE_BYTES, _BYTE)
         halves = [builder.load(at(builder, numbers, half, _FLOATS), typ=_FLOATS, align=1) for half in (0, 1)]
-        largest, level_max = _largest_magnitude(builder, halves), self._zero - 1
+        whole = builder.load(numbers, typ=ir.VectorType(_FLOAT, BLOCK), align=1)
+        largest, level_max = largest_magnitude(builder, whole), self._zero - 1
         wanted = builder.fdiv(builder.bitcast(largest, _FLOAT), _FLOAT(level_max))
         if self._coarseness:
-            coarse = builder.fmul(_root_mean_square(builder, halves), _FLOAT(self._coarseness))
+            coarse = builder.fmul(_root_mean_square(builder, whole), _FLOAT(self._coarseness))
             wanted = _between(builder, coarse, wanted, builder.bitcast(largest, _FLOAT))
         wanted = _clamped(builder, wanted, 2.0**-100, self._scale_max)
         # The scale is rounded up to bfloat16, so that the codes still reach the largest magnitude.
@@ -129,38 +130,41 @@ class Integers(Codec):
         bits = builder.bitcast(reduce(builder.or_, found), ir.IntType(kind.count))
         return builder.zext(builder.icmp_unsigned("!=", bits, bits.type(0)), _BYTE)
 
+    def write_levels(self, builder: Value, block: Value) -> tuple[Value, Value]:
+        """Emits code that returns the 128 signed levels of the block at this address as int16, and its scale."""
+        codes = at(builder, block, _SCALE_BYTES, _BYTE)
+        loaded = builder.load(codes, typ=ir.VectorType(_BYTE, self.block_bytes - _SCALE_BYTES), align=1)
+        levels = builder.zext(loaded, ir.VectorType(_SHORT, loaded.type.count))
+        if self._packed:
+            low, high = builder.and_(levels, levels.type(15)), builder.lshr(levels, levels.type(4))
+            levels = builder.shuffle_vector(low, high, ir.VectorType(_WORD, BLOCK)([*range(BLOCK)]))
+        return builder.sub(levels, levels.type(int(self._zero))), _scale(builder, block)
+
     def write_decode(self, builder: Value, numbers: Value, block: Value) -> None:
-        scale, codes = block, at(builder, block, _SCALE_BYTES, _BYTE)
+        codes = at(builder, block, _SCALE_BYTES, _BYTE)
 
         def part(index: int) -> Value:
             return builder.zext(builder.load(at(builder, codes, index, _BYTES), typ=_BYTES, align=1), _WORDS)
 
-        unit = splat(builder, _widened(builder, builder.zext(builder.load(scale, typ=_SHORT, align=1), _WORD)), _HALF)
-        first = part(0)
+        unit, first = splat(builder, _scale(builder, block), _HALF), part(0)
         halves = [builder.and_(first, _WORDS(15)), builder.lshr(first, _WORDS(4))] if self._packed else [first, part(1)]
         for index, half in enumerate(halves):
             level = builder.fsub(builder.sitofp(half, _FLOATS), _FLOATS(self._zero))
             builder.store(builder.fmul(level, unit), at(builder, numbers, index, _FLOATS), align=1)
 
 
-def _largest_magnitude(builder: Value, halves: list[Value]) -> Value:
-    """Emits code that finds the largest magnitude in the two halves of a block, and returns its float32 bits as an
-    integer.
-
-    NaN counts as larger than infinity.
-    """
-    one, other = (builder.and_(builder.bitcast(half, _WORDS), _WORDS(0x7FFF_FFFF)) for half in halves)
-    largest = ir.Function(builder.module, ir.FunctionType(_WORD, [_WORDS]), f"llvm.vector.reduce.smax.v{_HALF}i32")
-    return builder.call(largest, [builder.select(builder.icmp_signed(">", one, other), one, other)])
+def largest_magnitude(builder: Value, numbers: Value) -> Value:
+    """Emits code that returns the bits of the largest magnitude in a float32 vector. NaN is larger than infinity."""
+    words = ir.VectorType(_WORD, numbers.type.count)
+    return reduced(builder, "smax", builder.and_(builder.bitcast(numbers, words), words(0x7FFF_FFFF)))
 
 
-def _root_mean_square(builder: Value, halves: list[Value]) -> Value:
-    """Emits code that adds the squares of a block pairwise, in a fixed order, and returns the root of their mean."""
-    sums = builder.fadd(*(builder.fmul(half, half) for half in halves))
-    while count := sums.type.count // 2:
-        places = (ir.VectorType(_WORD, count)(list(range(first, first + count))) for first in (0, count))
-        sums = builder.fadd(*(builder.shuffle_vector(sums, sums, one) for one in places))
-    mean = builder.fdiv(builder.extract_element(sums, _WORD(0)), _FLOAT(BLOCK))
+def _scale(builder: Value, block: Value) -> Value:
+    return _widened(builder, builder.zext(builder.load(block, typ=_SHORT, align=1), _WORD))
+
+
+def _root_mean_square(builder: Value, numbers: Value) -> Value:
+    mean = builder.fdiv(pairwise_sum(builder, builder.fmul(numbers, numbers)), _FLOAT(BLOCK))
     return builder.call(builder.module.declare_intrinsic("llvm.sqrt", [_FLOAT]), [mean])
 
 

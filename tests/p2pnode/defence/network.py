@@ -1,5 +1,6 @@
 """A network of `consensus` that trains one linear layer, whose inputs make the loss steep, flat or level."""
 
+import math
 from typing import get_args
 
 import numpy as np
@@ -99,3 +100,11 @@ def pulling(way, reach=1.0):
         rows[: network.liars] = mean + reach * radius * unit(way(mean, network) if callable(way) else way)
 
     return change
+
+
+def model_of(shapes, codec, n=4, rounds=100):
+    """Returns a common model of zeros, under the default rule."""
+    f = (n - 1) // 3
+    recipe = build_recipe("consensus", Committee(n, f), codec=codec, local_steps=10)
+    training = Training(steps=rounds, local_batch=1, momentum=0.9, lr=1.0)
+    return first_model(np.zeros(sum(map(math.prod, shapes)), np.float32), recipe, training, f, shapes=shapes)

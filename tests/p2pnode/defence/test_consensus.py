@@ -168,7 +168,7 @@ def test_table_has_each_constant_of_the_stages_with_its_value():
         for name, value in vars(module).items()
         if isinstance(value, int | float | Fraction)
         and name[0] != "_"
-        and name not in ("UNSTATED", "ROUND_MEMBERS_MAX", "SPAN", "NEGLIGIBLE", "MEDIAN_STEPS", "MAGNITUDE_MAX")
+        and name not in ("UNSTATED", "ROUND_MEMBERS_MAX", "STRIP", "NEGLIGIBLE", "MEDIAN_STEPS", "MAGNITUDE_MAX")
         and name not in ("CODE_OF_ONE", "CODES_PER_OCTAVE", "FACTOR_MIN")  # These belong to the format of a byte.
     }
     assert vars(outsider.K) == in_code

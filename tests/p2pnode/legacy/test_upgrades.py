@@ -25,15 +25,24 @@ def genesis(f=1, newton=False, **recipe):
 )
 def test_judged_masked_and_sparse_networks_get_only_another_revision(old):
     assert (new := upgraded(old)) == old | {"recipe": old["recipe"] | {"revision": 10}}
+    assert upgraded(upgraded(new)) is None
+
+
+@pytest.mark.parametrize(
+    "options",
+    [JUDGED, {"rule": "huber-mean"}, MASKS, MASKS | {"f": 0}, MASKS | {"shared_noise": True, "outer_momentum": 0.5}],
+)
+def test_networks_that_take_inner_products_get_only_the_next_revision(options):
+    old = genesis(revision=10, **options)
+    assert (new := upgraded(old)) == old | {"recipe": old["recipe"] | {"revision": 11}}
     assert upgraded(new) is None
 
 
 @pytest.mark.parametrize(
     "old",
     [
-        genesis(rule="huber-mean"),
         genesis(newton=True, **MASKS),
-        genesis(0, **MASKS),
+        genesis(0, outer_momentum=0.0, **MASKS),
         genesis(shared_noise=True, **MASKS),
         genesis(name="trimmed", rule="judged-trimmed-mean"),
         genesis(name="trimmed", **JUDGED),
@@ -45,9 +54,11 @@ def test_other_networks_go_on_as_they_are(old):
 
 def test_unmasked_regression_gets_the_rounds_to_begin_anew():
     new = upgraded(genesis(newton=True, **JUDGED))
-    assert (new["recipe"]["revision"], new["training"]["steps"], upgraded(new)) == (10, 140, None)
+    assert (new["recipe"]["revision"], new["training"]["steps"]) == (10, 140)
+    new = upgraded(new)
+    assert (new["training"]["steps"], upgraded(new)) == (180, None)
 
 
-def test_former_rule_takes_both_steps():
+def test_former_rule_takes_all_steps():
     between = upgraded(genesis(rule="sized-huber-mean", revision=8))
-    assert (between, upgraded(between)) == (genesis(**JUDGED), genesis(revision=REVISION, **JUDGED))
+    assert (between, upgraded(upgraded(between))) == (genesis(**JUDGED), genesis(revision=REVISION, **JUDGED))

@@ -123,3 +123,19 @@ def test_worst_schedule_contracts_without_a_floor(n, f, codec):
         camps = [aggregate(ROTATED, torch.from_numpy(view), f=f, basis=basis).numpy() for view in views]
         models = [camps[i > f] for i in range(h)]
     assert np.divide(sizes[1:], sizes[:-1]) == pytest.approx(f / (n - 3 * f), abs=0.03)
+
+
+@pytest.mark.parametrize("codec", ["int4", "int8"])
+@pytest.mark.parametrize("seed", range(10))
+def test_tensor_is_rounded_alike_whatever_the_others_do(codec, seed):
+    rng = RNG(seed)
+    basis = Basis(tuple(rng.choice([1, 64, 65, 100, 128, 1000], 8)))
+    base, update = rng.standard_normal((2, basis.length), np.float32)
+
+    def proposed(rates):
+        return Sender(base, codec, basis.segments).propose(Slot(1), base + np.float32(rates * update), base)
+
+    for tensor in basis.segments:
+        rates = np.ones(basis.length)
+        rates[tensor] = 1e-5
+        assert np.array_equal(proposed(rates)[tensor], proposed(1e-5)[tensor])

@@ -1,11 +1,10 @@
 import numpy as np
 import pytest
 
-from p2pnode.aggregation.reproducible import total
 from p2pnode.config.consensus import CODECS
 from p2pnode.network.compression import Compressor
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
-from p2pnode.updates.kernels import CHUNK, SPAN, chunks, padded
+from p2pnode.updates.kernels import CHUNK, SPAN
 from p2pnode.updates.payload import Claim, Reader, UpdateFormat
 
 each_codec = pytest.mark.parametrize("codec", CODECS)
@@ -115,38 +114,6 @@ def test_damaged_bytes_are_invalid_or_bounded(codec):
             assert abs(rows).max() <= MAGNITUDE_MAX
             assert not rows[0, 130:].any()
     assert 0 < valid < 500
-
-
-def reference_products(rows):
-    """The order that all members keep: 32 lanes in each chunk, then the lanes, then the chunks."""
-    summed = np.zeros((len(rows), len(rows)))
-    for chunk in chunks(rows.shape[1]):
-        steps = rows[:, chunk].astype(np.float64).reshape(len(rows), -1, 32).transpose(1, 2, 0)
-        summed += total(total(steps[..., None] * steps[..., None, :]))
-    return summed
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("q", [1, 2, 3, 4, 5, 6, 7, 11])
-def test_inner_products_keep_their_order_and_ignore_numbers_beyond_the_model(q):
-    whole = padded(length := CHUNK + 1500)
-    rows = normal((q + 1, whole)) * np.exp(3 * normal((q + 1, whole), 1))
-    payloads = [UpdateFormat("float32", whole).encode(row, Claim()) for row in rows[:q]]
-    rows[:, length:] = 0
-    form, expected = UpdateFormat("float32", length), reference_products(rows)
-    assert form.products(payloads, rows[q]).tobytes() == expected.tobytes()
-    assert form.products(payloads).tobytes() == expected[:q, :q].tobytes()
-
-
-@pytest.mark.long
-def test_inner_products_do_not_depend_on_how_many_wait_to_be_added(grant, monkeypatch):
-    form, vector = UpdateFormat("int4", 9 * SPAN + 5), normal(9 * SPAN + 5)
-    payloads = [form.encode(np.roll(vector, shift) * np.exp(3 * vector), Claim()) for shift in range(3)]
-    at_once = form.products(payloads)
-    monkeypatch.setattr("p2pnode.updates.payload.PRODUCTS_BYTES", 0)
-    for threads in (1, 2):
-        grant(threads)
-        assert form.products(payloads).tobytes() == at_once.tobytes()
 
 
 @pytest.mark.parametrize("place", [0, 5 * SPAN, -1])

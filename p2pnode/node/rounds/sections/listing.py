@@ -44,7 +44,7 @@ def list_sections(config: ReplicaConfig, model: CommonModel, training: LocalTrai
 def _update_sections(config: ReplicaConfig, model: CommonModel, training: LocalTraining) -> list[Section]:
     if (masked := config.features.masked) is None:
         assert not training.shares_noise, "a share of the noise hides nothing without masks"
-        return [PlainUpdateSection(model, training, config.site)]
+        return [PlainUpdateSection(model, training, config.site, config.terms.training.steps)]
     from p2pnode.node.rounds.masked.section import MaskedUpdateSection  # Other networks never load the masks.
 
     assert config.terms.left_out is None, "a masked update cannot be taken out of the sum"

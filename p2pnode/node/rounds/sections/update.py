@@ -14,6 +14,7 @@ from p2pnode.node.rounds.replica_config import SiteOptions
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Section
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
+from p2pnode.updates.feedback import ErrorFeedback
 
 MODEL, OUTER_MOMENTUM, ACCOUNTS, CAP = "model", "outer_momentum", "accounts", "cap"
 """The names of the common model, its momentum, the rule's memory and that of the cap in a checkpoint."""
@@ -72,21 +73,21 @@ class PlainUpdateSection(UpdateSection):
         opinions_in: the same for the members' opinions of each other's work.
     """
 
-    def __init__(self, model: CommonModel, training: LocalTraining, site: SiteOptions) -> None:
+    def __init__(self, model: CommonModel, training: LocalTraining, site: SiteOptions, rounds: int) -> None:
         super().__init__(model, model.format.nbytes)
         self._training, self._timed = training, site.timed
-        self._residual = site.allocate(len(model.vector))
+        self._feedback = ErrorFeedback(model.format, rounds, site.allocate(len(model.vector)))
         self.sizes_in: Callable[[AgreedRound], Statements | None] = lambda _: None
         self.opinions_in: Callable[[AgreedRound], dict[PeerId, Codes] | None] = lambda _: None
 
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
         with self._timed():
-            claim = self._training.add_update(slot.step, hurry, self._residual)
+            claim = self._training.add_update(slot.step, hurry, self._feedback.residual)
             if claim.steps:
-                self._model.format.take(self._residual, claim, out)
+                self._feedback.take(slot.step, claim, out)
             else:
                 out.fill(0)
-            scratch.touched(self._residual)
+            scratch.touched(self._feedback.residual)
 
     def is_valid(self, part: Payload) -> bool:
         return self._model.format.is_valid(part)
@@ -96,7 +97,7 @@ class PlainUpdateSection(UpdateSection):
         self.contributions = self._model.advance(agreed.slot.step, agreed.parts(self), stated, opinions)
 
     def forget(self) -> None:
-        scratch.clear(self._residual)
+        self._feedback.forget()
 
     def stated_samples(self, agreed: AgreedRound) -> dict[int, int]:
         return {member: self._model.format.claim(payload).samples for member, payload in agreed.payloads.items()}

@@ -212,4 +212,6 @@ class FalseUpdates:
     @property
     def _format(self) -> UpdateFormat:
         assert self._recipe.consensus is not None
+        if (replica := learning_replica(self._work.replica)) is not None:
+            return replica.model.format
         return UpdateFormat(self._recipe.consensus.codec, self._rounds.party.length)

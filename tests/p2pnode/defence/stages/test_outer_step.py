@@ -88,7 +88,7 @@ def test_bits_are_fixed():
     def sites(step, model):
         return [model + np.where(np.arange(LENGTH) % period == step % period, -0.3, 0.3) for period in (7, 11)]
 
-    assert blake3.blake3(run(sites, 12).tobytes()).hexdigest(8) == "d3c7a48a7b46d380"
+    assert blake3.blake3(run(sites, 12).tobytes()).hexdigest(8) == "01762dcca3479b47"
 
 
 def moved_by(outer, step, aggregate, usual_length):

@@ -12,6 +12,7 @@ from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.kernels import SPAN, padded
 from p2pnode.updates.payload import Claim, UpdateFormat
+from p2pnode.updates.products import CODE_BITS, FLOAT_BITS
 from tests.p2pnode.aggregation.test_gradient_sizes import whole
 from tests.p2pnode.defence.network import LENGTH, SIGNAL, Network, pulling, spread, unit
 from tests.p2pnode.defence.test_common_model import common
@@ -110,7 +111,9 @@ def test_sized_products_are_those_of_the_decoded_updates(codec):
     payloads = [form.encode(row[: form.length], Claim()) for row in rows]
     scaled = ([*map(form.decode, payloads), momentum[: form.length]] * whole(layout.parts, codes)).astype(float)
     np.testing.assert_allclose(
-        form.products(payloads, momentum, WeightSizes(layout.parts, codes).read), scaled @ scaled.T
+        form.products(payloads, momentum, WeightSizes(layout.parts, codes).read),
+        scaled @ scaled.T,
+        atol=2.0 ** -(FLOAT_BITS if codec == "float32" else CODE_BITS) * (scaled**2).sum(1).max(),
     )
 
 
