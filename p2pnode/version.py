@@ -1,3 +1,3 @@
 """The version of p2pnode. The build reads it here."""
 
-__version__ = "2.0.0"
+__version__ = "2.1.0"

@@ -23,7 +23,7 @@ from p2pnode.testbed.testnet.provider import free_ports
 from tests.machines import cpu_flags
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "485df072"
+LAST_RELEASE = "ebfd63c9"
 
 NETWORKS = {
     "trimmed": ("--recipe=trimmed",),

@@ -33,6 +33,7 @@ STEP_SIZES = {
     "d84338d4": 0.1,
     "fab99b31": 0.1,
     "485df072": 0.1,
+    "ebfd63c9": 0.1,
 }
 
 of_trimmed = pytest.mark.parametrize("release", ["ed30eb0", "8267d2e"])

@@ -28,10 +28,12 @@ COUNTS = {
     "d84338d4": (10, 0, 0),
     "fab99b31": (14, 0, 0),
     "485df072": (10, 1, 0),
+    "ebfd63c9": (11, 2, 0),
 }
 """The homes, certificates and proofs in each archive."""
 
 ENDED = {"d84338d4/failed/a": "failed", "ec9eb0ee/study/node0": "finished", "485df072/rolled/a": "finished"}
+ENDED |= dict.fromkeys(["ebfd63c9/own/a", "ebfd63c9/own/b"], "finished")
 """The last run of every other home is stopped."""
 
 of_each_release = pytest.mark.parametrize("release", COUNTS)

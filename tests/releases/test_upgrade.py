@@ -50,7 +50,7 @@ RUNS = {
     ("485df072", "judged"): (HUBER, 0.078),
     ("485df072", "trimmed"): (None, 0.078),
     ("ebfd63c9", "bits"): (HUBER, 0.0795),
-    ("ebfd63c9", "trimmed"): (None, 0.0811),
+    ("ebfd63c9", "trimmed"): (HUBER, 0.0811),
 }
 """The rule after the upgrade, or None if the run needs no upgrade; and the loss with which its own release ends it."""
 
@@ -123,8 +123,8 @@ def test_upgrade_loses_nothing_at_any_crash(frozen, crashes):
     old = Genesis.load(home.genesis)
 
     stages = [old]
-    while (following := stages[-1].upgraded()) is not None:
-        stages.append(following)
+    while stages[-1].is_outdated:
+        stages.append(stages[-1].upgraded())
 
     def upgrade():
         genesis = opened(home)
