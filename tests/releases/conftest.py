@@ -11,9 +11,9 @@ keeps accounts; `trimmed`, five members with that recipe's default rule; and in 
 d84338d4 has `rotated`, five members of `trimmed` with the rotated rule and a cooldown; `adam`, four of `consensus`; and
 in `failed` one home whose run has failed, with its log. fab99b31 has `sized`, four members of `consensus` with Adam;
 `chain`, five of `trimmed` with `int4`; and `masks`, five with secure aggregation and tensor sizes. 485df072 has
-`judged` and `trimmed`, with its defaults, and in `rolled` a finished run that was rolled back. ebfd63c9 has `bits`, four
-members with `int2`; `trimmed`, which despite its name has five of `consensus` with `int4`; and in `own` a finished run
-with `--compare`.
+`judged` and `trimmed`, with its defaults, and in `rolled` a finished run that was rolled back. ebfd63c9 has `bits`,
+four members with `int2`; `trimmed`, which despite its name has five of `consensus` with `int4`; and in `own` a finished
+run with `--compare`.
 """
 
 import re
