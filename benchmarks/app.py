@@ -57,6 +57,8 @@ def main() -> None:
 
     scripts/bench headline                     the README's table: both recipes and ByzFL under their worst attacks
 
+    scripts/bench busy                         the share of its time in which a site's GPU trains, compared with torch
+
     scripts/bench cifar                        five real nodes on CIFAR-10, with and without the worst steady attack
 
     scripts/bench byzfl-attacks                the attacks of ByzFL, by its own code, against the rule of consensus
@@ -80,10 +82,6 @@ def main() -> None:
     scripts/bench round --data-dir data/mnist  steps per second, compared with plain averaging
 
     scripts/bench trace --out step.json        one step of all nodes, to open in https://ui.perfetto.dev
-
-    scripts/bench slow-links --data-dir data/mnist  a training over 20 Mbit/s, compared with torch
-
-    scripts/bench accelerator                  the share of the time that imitated GPUs compute, compared with torch
 
     scripts/bench devices                      waits and memory on an imitated GPU, compared with a plain loop
 
@@ -112,8 +110,6 @@ def main() -> None:
 
     scripts/bench private-tables --data-dir data/heart  four hospitals with --privacy, compared with none
     scripts/bench shared-noise --data-dir data/fashion-mnist  private sites under attack, beside Opacus
-
-    scripts/bench busy                         testnets beside busy processes, compared with an idle machine
 
     scripts/bench silence                      networks with f silent nodes, compared with none
 

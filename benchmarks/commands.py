@@ -2,6 +2,8 @@
 
 from importlib import import_module
 
+from benchmarks.app import app
+
 MODULES = (
     "benchmarks.headline.command",
     "benchmarks.attacks.balance",
@@ -30,7 +32,6 @@ MODULES = (
     "benchmarks.attacks.limits",
     "benchmarks.speed.link",
     "benchmarks.papers.monna",
-    "benchmarks.speed.local_sgd",
     "benchmarks.overhead.loops",
     "benchmarks.privacy.marks",
     "benchmarks.speed.monitoring",
@@ -49,7 +50,6 @@ MODULES = (
     "benchmarks.speed.scores",
     "benchmarks.privacy.secure_aggregation",
     "benchmarks.privacy.shared_noise",
-    "benchmarks.speed.slow_links",
     "benchmarks.attacks.sorted_labels",
     "benchmarks.overhead.step_cost",
     "benchmarks.attacks.taggants",
@@ -67,7 +67,14 @@ MODULES = (
 """`--help` shows the commands in this order."""
 
 
-def register_commands() -> None:
-    """Imports each module, which adds its commands to `benchmarks.app.app`."""
+def register_commands(wanted: str = "") -> None:
+    """Imports each module, which adds its commands to `benchmarks.app.app`.
+
+    If the `wanted` command is in a module of its own name, no other is imported. That saves seconds.
+    """
     for module in MODULES:
-        import_module(module)
+        if module.endswith(f".{wanted}"):
+            import_module(module)
+    if not any(command.name == wanted for command in app.registered_commands):
+        for module in MODULES:
+            import_module(module)

@@ -1,7 +1,7 @@
 """The CPU time of each interface on a small and a large input, beside a program that does its job without p2pnode.
 
 Each time is that of whole processes, with their imports, since users wait for those too. A script or `fit` trains as
-the only member of its network. Other measurements have the exchange: `loops`, `local-sgd` and `secure-aggregation`.
+the only member of its network. Other measurements have the exchange: `loops`, `busy` and `secure-aggregation`.
 """
 
 import os

@@ -26,8 +26,6 @@ from benchmarks.support.non_iid import ALPHA, EXAMPLE, NODES, SEEDS
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.testbed.planning.proposal import exchange_after
-from p2pnode.testbed.testnet.netns import NetnsProvider
-from p2pnode.testbed.testnet.provider import PORTS
 from p2pnode.testbed.testnet.testnet import NodeView, Testnet, free_ports
 from p2pnode.training.tasks import registry
 from p2pnode.training.tasks.user_task import defaults_of
@@ -70,7 +68,7 @@ NETWORKS = (
     Network("trimmed", 5, 1, "plain"),
     *(Network(DDP, 5, vectors="plain", layout=layout) for layout in LAYOUTS),
 )
-"""All exchange float32 after every gradient. `benchmarks.speed.local_sgd` compares rarer exchanges."""
+"""All exchange float32 after every gradient. `benchmarks.speed.busy` compares rarer exchanges."""
 
 SILENT_NETWORKS = tuple(
     Network("trimmed", n, f, silent=how) for n, f in ((5, 1), (9, 2)) for how in (NOBODY, MUTE, ABSENT)
@@ -310,16 +308,13 @@ def _run_ddp(network: Network, data_dir: Path | None, steps: int) -> Timing:
     return Timing(run_ddp(run).seconds, {})
 
 
-def run_ddp(run: Run, hosts: NetnsProvider | None = None) -> Outcome:
-    """Run `benchmarks.support.ddp_baseline` on these hosts, or else on loopback.
+def run_ddp(run: Run) -> Outcome:
+    """Run `benchmarks.support.ddp_baseline` on loopback.
 
     Raises:
         BenchFailed: if a rank failed.
     """
-    if hosts is None:
-        run = replace(run, store=f"127.0.0.1:{free_ports(1)[0]}")
-    else:
-        run = replace(run, store=f"{hosts.address(0)}:{PORTS[2]}", hosts=tuple(map(hosts.namespace, range(run.world))))
+    run = replace(run, store=f"127.0.0.1:{free_ports(1)[0]}")
     command = [sys.executable, "-m", "benchmarks.support.ddp_baseline", json.dumps(asdict(run), default=str)]
     quiet = {**os.environ, "TORCH_CPP_LOG_LEVEL": "ERROR"}  # it warns of hosts without a name
     ended = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False, env=quiet)

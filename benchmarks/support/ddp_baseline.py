@@ -1,11 +1,10 @@
-"""torch's DDP, or its local SGD, over gloo: the same task and batch, without Byzantine tolerance.
+"""torch's DDP over gloo: the same task and batch, without Byzantine tolerance.
 
 `python -m benchmarks.support.ddp_baseline RUN`, with a `Run` as JSON, forks one process with one thread per rank. It
 prints an `Outcome` as JSON. Warm-up steps and evaluations do not count.
 """
 
 import json
-import os
 import sys
 import time
 from dataclasses import asdict, dataclass
@@ -14,17 +13,14 @@ from pathlib import Path
 
 import torch
 from torch import distributed, nn
-from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.multiprocessing.spawn import start_processes
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pnode.testbed.testnet import netns
 from p2pnode.training.datasets.partition import batch
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.tasks.user_task import load_task
 
 LR, MOMENTUM = 0.05, 0.9
-WIRES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
 
 _WARM_STEPS = 3
 _EVALUATE_EVERY = 10
@@ -41,13 +37,10 @@ class Run:
         batch: samples of a rank in a step.
         steps: most steps.
         store: host:port where the ranks meet. `run_ddp` chooses it.
-        hosts: a network namespace for each rank; by default all are on loopback.
         accuracy: ends the run once the model is so accurate on the test set.
-        local_steps: after so many, `PeriodicModelAverager` averages the models. None: DDP averages each gradient.
-        wire: the number format in which those models travel, one of `WIRES`.
         channels_last: the layout of the convolutions.
         evaluate: whether to measure the last model's accuracy.
-        lr, momentum, lr_decay_every, alpha, seed: as in a genesis.
+        lr, momentum, alpha, seed: as in a genesis.
     """
 
     task: str
@@ -56,22 +49,13 @@ class Run:
     batch: int
     steps: int
     store: str = ""
-    hosts: tuple[str, ...] = ()
     accuracy: float | None = None
-    local_steps: int | None = None
-    wire: str = "float32"
     channels_last: bool = False
     evaluate: bool = False
     lr: float = LR
     momentum: float = MOMENTUM
-    lr_decay_every: int = 0
     alpha: float | None = None
     seed: int = 0
-
-    @property
-    def warm_steps(self) -> int:
-        """Steps before those that are timed."""
-        return self.local_steps or _WARM_STEPS
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,35 +75,26 @@ def main() -> None:
 
 
 def _train(rank: int, run: Run, task: Task) -> None:
-    if run.hosts:
-        netns.enter(run.hosts[rank])
-        os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     distributed.init_process_group(
         "gloo", init_method=f"tcp://{run.store}", rank=rank, world_size=run.world, timeout=_TIMEOUT
     )
     model = task.model(run.seed)
     if run.channels_last:
-        model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
-    if run.local_steps is None:
-        model = DistributedDataParallel(model)
-    warm, every = run.warm_steps, run.local_steps or _EVALUATE_EVERY
+        model.to(memory_format=torch.channels_last)
+    model = DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=run.lr, momentum=run.momentum)
     part = task.part(rank, run.world, run.seed, run.alpha)
     evaluating = 0.0
-    for step in range(warm + run.steps):
-        if step == warm:
+    for step in range(_WARM_STEPS + run.steps):
+        if step == _WARM_STEPS:
             began = time.perf_counter()
         rows = part[batch(len(part), run.batch, run.seed, rank, step)]
         optimizer.zero_grad()
         features, labels = task.train.take(rows)
         loss = task.loss(model(features), labels)
         loss.backward()  # type: ignore[no-untyped-call]
-        if run.lr_decay_every:
-            optimizer.param_groups[0]["lr"] = run.lr / (1 + step // (run.local_steps or 1) // run.lr_decay_every)
         optimizer.step()
-        if run.local_steps and (step + 1) % run.local_steps == 0:
-            average_models(model, WIRES[run.wire])
-        if run.accuracy is not None and step > warm and (step + 1) % every == 0:
+        if run.accuracy is not None and step > _WARM_STEPS and (step + 1) % _EVALUATE_EVERY == 0:
             paused = time.perf_counter()
             enough = torch.tensor(rank == 0 and _accuracy(model, task) >= run.accuracy)
             distributed.broadcast(enough, 0)
@@ -135,17 +110,6 @@ def _train(rank: int, run: Run, task: Task) -> None:
         accuracy = _accuracy(model, task) if run.evaluate else None
         print(json.dumps(asdict(Outcome(seconds if run.accuracy is not None else seconds / run.steps, accuracy))))
     distributed.destroy_process_group()
-
-
-@torch.no_grad()
-def average_models(model: nn.Module, dtype: torch.dtype) -> None:
-    """Average stand-ins of the parameters: the averager would change their layout, and has no other number format."""
-    sent = [nn.Parameter(parameter.to(dtype)) for parameter in model.parameters()]
-    for parameter in sent:
-        parameter.grad = parameter.detach()  # it skips those without a gradient
-    PeriodicModelAverager(period=2).average_parameters(iter(sent))  # its first call averages
-    for parameter, mean in zip(model.parameters(), sent, strict=True):
-        parameter.copy_(mean)
 
 
 def _accuracy(model: nn.Module, task: Task) -> float:
