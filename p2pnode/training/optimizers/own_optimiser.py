@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -221,7 +221,7 @@ class OwnOptimiser:
         self._optimiser.state.clear()
         state, groups = read(), self._optimiser.param_groups
         # Torch casts a loaded state to the dtype of the parameters, so these must be float32 here.
-        with self._model.parameters_in(self._model.vector, self._model.gradient):
+        with self._model.parameters_in(self._model.vector, self._model.gradient), _casting_state():
             self._optimiser.load_state_dict(state["optimiser"])
         for group, loaded in zip(groups, [dict(each) for each in self._optimiser.param_groups], strict=True):
             # Each group stays the same dict, because the user may hold it to change its learning rate.
@@ -320,3 +320,9 @@ def _require_all_parameters(optimiser: Optimizer, module: nn.Module) -> None:
             remedy="give it these too, or freeze them by requires_grad_(False), so that nodes do not exchange them",
             code="optimizer.missing-parameters",
         )
+
+
+def _casting_state() -> AbstractContextManager[object]:
+    """Makes torch cast a loaded state to the dtype of the parameters. An older torch has no choice, and always does."""
+    choose = getattr(torch.optim, "preserve_state_dtype_on_load", None)
+    return nullcontext() if choose is None else choose(False)
