@@ -8,6 +8,7 @@ import atexit
 import gc
 import os
 import sys
+from contextlib import suppress
 
 DEVICE = "TESTS_DEVICE"
 """If this variable names a kind of GPU, the process gets two imitated ones; see `tests/devices/strict_device.py`."""
@@ -33,11 +34,21 @@ def hide_handler_of_coverage():
     signal.getsignal = getsignal
 
 
+def skip_last_collection():
+    """Triton would then report leaks on descriptor 2, after Python has ended. Python's own messages still arrive."""
+    gc.freeze()
+    if sys.modules.get("triton") and sys.stderr and not sys.stderr.closed:
+        with suppress(OSError):
+            sys.stderr.flush()
+            sys.stderr = os.fdopen(os.dup(2), "w", buffering=1, errors="backslashreplace", closefd=False)
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+
+
 if "COVERAGE_PROCESS_START" in os.environ:
     hide_handler_of_coverage()
 
 gc.set_threshold(50_000)
-atexit.register(gc.freeze)
+atexit.register(skip_last_collection)
 
 if os.environ.get("TESTS_WARM"):
     from warm_start import stand_in

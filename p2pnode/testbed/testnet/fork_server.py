@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn, NotRequired, TypedDict, final
 
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError
+from p2pnode.system import last_collection
 from p2pnode.system.user_text import prepare_streams
 from p2pnode.testbed.testnet.features import FEATURES
 
@@ -187,6 +188,7 @@ def _load(order: TaskToLoad) -> None:
         _build(order)
     gc.collect()
     gc.freeze()  # a collection writes to every object, and each node would copy the shared pages
+    last_collection.allow_freezing()
     _report(found)
 
 
