@@ -9,6 +9,7 @@ LISTED = {
     r"could not import 'byzfl'": "ByzFL needs torchvision, whose wheels do not load beside torch's CPU build",
     r"the published MNIST files are not at": "the repository holds no data sets",
     r"this kernel has no netem|needs IPv6|does not report the peak memory": "CI cannot choose its kernel",
+    r"this torch has no TorchScript": "torch 2.16 cannot script or trace a model; .ci/floors runs these tests",
 }
 """What a skipped test says, and why CI cannot run it."""
 

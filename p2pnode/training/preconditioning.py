@@ -138,5 +138,5 @@ def _jacobian(vector: Tensor, parameters: Sequence[Tensor]) -> Tensor:
         expected = along(any_direction)
         if (any_direction @ found - expected).norm() <= _SAME * expected.norm():
             return found
-    # PyTorch 2.13 differentiates GroupNorm rightly along one direction only; along several it fails, or is wrong.
+    # Along several directions at once, a layer may fail or be wrong. GroupNorm does so in torch 2.13, but not in 2.16.
     return torch.stack([along(unit) for unit in units])

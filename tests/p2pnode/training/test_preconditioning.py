@@ -57,7 +57,7 @@ def test_step_is_that_of_the_paper():
     "middle", [nn.Softplus, partial(nn.GroupNorm, 2, 4), partial(nn.GroupNorm, 1, 4, affine=False)]
 )
 def test_hessian_covers_all_parameters_of_a_model(monkeypatch, middle):
-    """For several columns at once, PyTorch fails at the first GroupNorm, and returns false ones for the last.
+    """For several columns at once, torch 2.13 fails at the first GroupNorm, and returns false ones for the last.
 
     These are for a batch as large as a group.
     """

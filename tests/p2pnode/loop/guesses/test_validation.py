@@ -11,6 +11,7 @@ from torch import nn
 
 from p2pnode.loop.weights.snapshot import Snapshot
 from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, notes_of, results, started, vector, warnings_of
+from tests.torchscript import needs_torchscript
 
 pytestmark = pytest.mark.long
 
@@ -294,6 +295,7 @@ def test_copies_and_pickles_lack_the_hooks(loop, home):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@needs_torchscript
 def test_torchscript_works_inside_the_block_and_can_be_attached(loop, home, tmp_path):
     with loop.attach(home):
         loop.train(3)
@@ -315,6 +317,7 @@ def test_look_between_a_pass_and_its_backward_leaves_the_gradient_alone(loop, ho
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+@needs_torchscript
 def test_model_may_begin_with_a_scripted_layer(loop, home):
     loop.model[0] = torch.jit.script(loop.model[0])
     with loop.attach(home):
@@ -351,6 +354,7 @@ def test_common_model_inside_evaluate_leaves_the_weights_that_the_node_scores(lo
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning", "error::torch.jit.TracerWarning")
 @pytest.mark.parametrize("gradients", [False, True])
 @pytest.mark.parametrize("validated", [False, True])
+@needs_torchscript
 def test_trace_records_only_the_model(loop, home, gradients, validated):
     with loop.attach(home):
         common, own = loop.vector, loop.train(3).vector

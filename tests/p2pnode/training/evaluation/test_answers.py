@@ -12,6 +12,7 @@ from torch.nn import functional
 from p2pnode.loop.evaluation import measure, measure_final
 from p2pnode.training.evaluation.answers import AnswerWatch
 from p2pnode.training.evaluation.scoring import Scorer
+from tests.torchscript import needs_torchscript
 
 ROWS = 600
 
@@ -114,7 +115,16 @@ class Named(nn.Linear):
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 @pytest.mark.parametrize("dead", [False, True])
-@pytest.mark.parametrize("way", ["own loss", "copied", "scripted", pytest.param("compiled", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "way",
+    [
+        "own loss",
+        "copied",
+        pytest.param("scripted copy", marks=needs_torchscript),
+        pytest.param("scripted", marks=needs_torchscript),
+        pytest.param("compiled", marks=pytest.mark.long),
+    ],
+)
 def test_script_gets_the_same_score_from_one_watched_call(way, dead):
     model, x, calls = Named(1, 1), torch.linspace(-1, 1, 50)[:, None], []
     nn.init.constant_(model.weight, not dead)
@@ -125,8 +135,10 @@ def test_script_gets_the_same_score_from_one_watched_call(way, dead):
 
     def evaluate(model):
         calls.append(1)
-        if way == "copied":
-            model = torch.jit.script(copy.deepcopy(pickle.loads(pickle.dumps(model))))
+        if way in ("copied", "scripted copy"):
+            model = copy.deepcopy(pickle.loads(pickle.dumps(model)))
+        if way == "scripted copy":
+            model = torch.jit.script(model)
         outputs = model(x)["answer"]
         return {"loss": (outputs - x).abs().mean() if way == "own loss" else functional.mse_loss(outputs, x)}
 
@@ -144,12 +156,14 @@ def test_numbers_that_are_further_off_than_the_sites_mean_are_found():
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
-def test_evaluation_may_warm_up_on_zeros_and_trace_the_model():
+@pytest.mark.parametrize("traces", [False, pytest.param(True, marks=needs_torchscript)])
+def test_evaluation_may_warm_up_on_zeros_and_trace_the_model(traces):
     model, x = nn.Linear(1, 1), torch.linspace(-1, 1, 50)[:, None]
 
     def evaluate(model):
         model(0 * x)
-        return {"loss": functional.mse_loss(torch.jit.trace(model, 0 * x)(x), model.forward(x))}
+        answer = torch.jit.trace(model, 0 * x) if traces else model.forward
+        return {"loss": functional.mse_loss(answer(x), model.forward(x))}
 
     watched = measure_final(evaluate, model)
     assert (watched.loss, watched.like_constant) == (0, "")

@@ -12,6 +12,7 @@ from p2pnode.config.recipe import build_recipe
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.parameters.flat_model import exchanged_parameters
 from p2pnode.training.parameters.rotation import exchange_basis, model_basis
+from tests.torchscript import needs_torchscript
 
 RECIPE = build_recipe("trimmed", Committee(5, 1), rule=ROTATED)
 
@@ -43,6 +44,7 @@ def test_overlapping_slices_share_one_basis():
         assert np.array_equal(exchange_basis(basis, recipe, step, 0).rotate(vector[place]), basis.rotate(vector)[place])
 
 
+@needs_torchscript
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 def test_scripted_model_has_the_basis_of_the_plain_one():
     model = nn.Sequential(nn.Embedding(50, 8, 2), nn.Linear(8, 9))
