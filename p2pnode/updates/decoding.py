@@ -30,7 +30,7 @@ class Encoded(NamedTuple):
 
     Args:
         blocks: for each update, the bytes that encode these coordinates.
-        seams: for each update, all of its seams as float32; see `p2pnode.updates.seams`.
+        seams: for each update, all of its seams as float32; see `p2pnode.updates.payload`.
         seam_of: for each block, the index of the seam that replaces it, or −1.
     """
 

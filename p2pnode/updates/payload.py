@@ -1,7 +1,10 @@
 """Defines the bytes of an unmasked update, its *payload*, and encodes, checks and decodes them.
 
 A payload begins with the sender's numbers of local steps and of samples (`Claim`). The encoded blocks of the update
-follow, and then its `seams` as float32.
+follow, and then its seams as float32.
+
+A *seam* is a block that holds weights of more than one tensor. A codec gives all numbers of a block one step, so there
+a tensor with a low learning rate would get the step of its neighbour, and might never move.
 """
 
 import math
@@ -19,11 +22,10 @@ from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
 from p2pnode.updates.codecs import CODECS, FINEST, FLOATS
-from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
+from p2pnode.updates.codecs.codec import Bytes, Codec
 from p2pnode.updates.decoding import Encoded
 from p2pnode.updates.kernels import BLOCK, CHUNK, SPAN, chunks, padded, span_buffer, spans, whole_blocks
 from p2pnode.updates.products import write_products
-from p2pnode.updates.seams import coordinates_of, seams_of
 
 _CLAIM = struct.Struct("<QQ")
 
@@ -69,7 +71,8 @@ class UpdateFormat:
     def __init__(self, codec: str, length: int, shapes: Shapes = ()) -> None:
         self.codec, self._finest = CODECS[codec], FINEST[codec]
         self.length, self.shapes = length, shapes
-        self._seams = seams_of(accumulate(map(math.prod, shapes)) if self.codec is not FLOATS else (), length)
+        ends = accumulate(map(math.prod, shapes)) if self.codec is not FLOATS else ()
+        self._seams = np.array(sorted({end // BLOCK for end in ends if end % BLOCK and end < length}), np.intp)
         self._seams_start = self._offset(length)
         self.nbytes = self._seams_start + len(self._seams) * FLOATS.block_bytes
         self.compressible_bytes = length // BLOCK * (self.codec.block_bytes - self.codec.compressed_bytes)
@@ -179,24 +182,21 @@ class UpdateFormat:
         assert (vector.shape, payload.shape, payload.dtype) == ((self.length,), (self.nbytes,), np.dtype(np.uint8))
         _CLAIM.pack_into(payload.data, 0, *claim)
 
-        if len(self._seams):
-            seams = whole_blocks(vector[coordinates_of(self._seams, self.length)].astype(np.float32))
-            FLOATS.encode(
-                seams.clip(-MAGNITUDE_MAX, MAGNITUDE_MAX) if subtracts else seams, payload[self._seams_start :]
-            )
+        exact = payload[self._seams_start :].reshape(-1, FLOATS.block_bytes)
+        write, write_seams = (codec.take, FLOATS.take) if subtracts else (codec.encode, FLOATS.encode)
 
         def encode(left: Iterator[slice]) -> None:
-            sent = span_buffer(self.length)
             for span in left:
                 part, blocks = vector[span], self.blocks(payload, span)
-                # The codec cannot send more than this limit, so an unclipped remainder could add up to infinity.
-                if subtracts:
-                    np.clip(part, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=part)
                 values = whole_blocks(np.ascontiguousarray(part, np.float32))
-                codec.encode(values, blocks)
+                first, stop = self._seams.searchsorted([span.start // BLOCK, padded(span.stop) // BLOCK])
+                rows, seams = values.reshape(-1, BLOCK), self._seams[first:stop] - span.start // BLOCK
+                write_seams(rows[seams].ravel(), exact[first:stop].ravel())
+                write(values, blocks)
                 if subtracts:
-                    self.encoded([payload], span).decode(sent[: len(values)])
-                    part -= sent[: len(part)]
+                    rows[seams] = 0
+                    if values is not part:
+                        part[:] = values[: len(part)]
                 scratch.touched(part)
                 scratch.touched(blocks)
 

@@ -47,6 +47,12 @@ class Codec(Protocol):
         that fail it.
         """
 
+    def take(self, values: Vector, out: Bytes) -> None:
+        """Encodes like `encode`, and leaves only the rounding error in `values`.
+
+        What exceeds `MAGNITUDE_MAX` is dropped, because a remainder that is never sent could add up to infinity.
+        """
+
     def write_decode(self, builder: Value, numbers: Value, block: Value) -> None:
         """Emits LLVM code that decodes the block of bytes at the address `block` into 128 float32 at the address
         `numbers`.

@@ -21,6 +21,10 @@ class Floats(Codec):
         # Clipping has made infinities finite. They are restored, so that the payload is invalid.
         np.copyto(out.view("<f4"), values, where=np.isinf(values))
 
+    def take(self, values: Vector, out: Bytes) -> None:
+        np.clip(values, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=out.view("<f4"))
+        values.fill(0)
+
     def write_decode(self, builder: Value, numbers: Value, block: Value) -> None:
         builder.store(builder.load(block, typ=ir.VectorType(ir.FloatType(), BLOCK), align=1), numbers, align=1)
 

@@ -8,13 +8,24 @@ up for its error. The codecs here take the nearest code, because error feedback 
 without rounding. Both encodings are wire formats of existing networks, so neither can replace the other.
 """
 
+from collections.abc import Callable
 from functools import reduce
 
 import numpy as np
 from llvmlite import ir
 from numpy.typing import NDArray
 
-from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, pairwise_sum, reduced, splat, type_index
+from p2pnode.aggregation.kernels.llvm import (
+    Kernel,
+    Value,
+    at,
+    cached,
+    pairwise_sum,
+    prefetch_ahead,
+    reduced,
+    splat,
+    type_index,
+)
 from p2pnode.arrays.vectors import Vector
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
 from p2pnode.updates.kernels import BLOCK, compiled, for_each, run
@@ -56,8 +67,10 @@ class Integers(Codec):
         self._scale_max = MAGNITUDE_MAX / self._zero
 
     def encode(self, values: Vector, out: Bytes) -> None:
-        assert (values.dtype, out.nbytes) == (np.dtype(np.float32), len(values) // BLOCK * self.block_bytes)
-        run(self._encoder(), len(values), values, out)
+        self._run(self._encoder(subtracts=False), values, out)
+
+    def take(self, values: Vector, out: Bytes) -> None:
+        self._run(self._encoder(subtracts=True), values, out)
 
     def is_valid(self, data: Bytes) -> bool:
         # Only the scales need a check, since every code is valid. Compared as unsigned integers, negative scales,
@@ -81,17 +94,28 @@ class Integers(Codec):
         places: NDArray[np.intp] = blocks[rows] * BLOCK + positions
         return places
 
+    def _run(self, encoder: Kernel, values: Vector, out: Bytes) -> None:
+        assert (values.dtype, out.nbytes) == (np.dtype(np.float32), len(values) // BLOCK * self.block_bytes)
+        run(encoder, len(values), values, out, np.empty(BLOCK, np.float32))
+
     @cached
-    def _encoder(self) -> Kernel:
-        def write(builder: Value, _: Value, length: Value, values: Value, data: Value) -> None:
+    def _encoder(self, *, subtracts: bool) -> Kernel:
+        def write(builder: Value, _: Value, length: Value, values: Value, data: Value, sent: Value) -> None:
             def block(position: Value) -> None:
-                self.write_encode(
-                    builder, at(builder, values, position, _FLOAT), self.block_at(builder, data, position)
-                )
+                numbers, codes = at(builder, values, position, _FLOAT), self.block_at(builder, data, position)
+                prefetch_ahead(builder, numbers, 4 * BLOCK)
+                if subtracts:
+                    _change_halves(builder, numbers, lambda _, values: _saturated(builder, values))
+                self.write_encode(builder, numbers, codes)
+                if subtracts:
+                    self.write_decode(builder, sent, codes)
+                    _change_halves(
+                        builder, numbers, lambda half, values: builder.fsub(values, _half(builder, sent, half))
+                    )
 
             for_each(builder, length, BLOCK, block)
 
-        return compiled(write, 2)
+        return compiled(write, 3)
 
     def block_at(self, builder: Value, data: Value, position: Value) -> Value:
         """Emits code that returns the address of the encoded block whose first number has this position."""
@@ -101,7 +125,7 @@ class Integers(Codec):
     def write_encode(self, builder: Value, numbers: Value, block: Value) -> None:
         """Emits code that quantizes the 128 floats at the address `numbers` into the bytes at the address `block`."""
         scale, codes = block, at(builder, block, _SCALE_BYTES, _BYTE)
-        halves = [builder.load(at(builder, numbers, half, _FLOATS), typ=_FLOATS, align=1) for half in (0, 1)]
+        halves = [_half(builder, numbers, half) for half in (0, 1)]
         whole = builder.load(numbers, typ=ir.VectorType(_FLOAT, BLOCK), align=1)
         largest, level_max = largest_magnitude(builder, whole), self._zero - 1
         wanted = builder.fdiv(builder.bitcast(largest, _FLOAT), _FLOAT(level_max))
@@ -157,6 +181,22 @@ def largest_magnitude(builder: Value, numbers: Value) -> Value:
     """Emits code that returns the bits of the largest magnitude in a float32 vector. NaN is larger than infinity."""
     words = ir.VectorType(_WORD, numbers.type.count)
     return reduced(builder, "smax", builder.and_(builder.bitcast(numbers, words), words(0x7FFF_FFFF)))
+
+
+def _half(builder: Value, numbers: Value, half: int) -> Value:
+    return builder.load(at(builder, numbers, half, _FLOATS), typ=_FLOATS, align=1)
+
+
+def _change_halves(builder: Value, numbers: Value, change: Callable[[int, Value], Value]) -> None:
+    for half in (0, 1):
+        builder.store(change(half, _half(builder, numbers, half)), at(builder, numbers, half, _FLOATS), align=1)
+
+
+def _saturated(builder: Value, values: Value) -> Value:
+    """Emits code that limits numbers to ±`MAGNITUDE_MAX`, and keeps NaN."""
+    for comparison, limit in ((">", _FLOATS(MAGNITUDE_MAX)), ("<", _FLOATS(-MAGNITUDE_MAX))):
+        values = builder.select(builder.fcmp_ordered(comparison, values, limit), limit, values)
+    return values
 
 
 def _scale(builder: Value, block: Value) -> Value:

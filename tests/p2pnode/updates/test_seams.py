@@ -75,3 +75,13 @@ def test_format_without_shapes_reads_the_codes_of_any_payload():
     update, plain = np.random.default_rng(0).standard_normal(300, np.float32), UpdateFormat("int4", 300)
     payload = UpdateFormat("int4", 300, [(100,), (200,)]).encode(update, Claim())
     assert np.array_equal(payload[: plain.nbytes], plain.encode(update, Claim()))
+
+
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("number", [np.inf, -3e38, np.nan])
+@pytest.mark.parametrize("place", [0, 299])
+def test_overflowed_residual_saturates_and_only_nan_is_invalid(codec, number, place):
+    form, residual = UpdateFormat(codec, 300, [(100,), (200,)]), np.ones(300, np.float32)
+    residual[place] = number
+    assert form.is_valid(form.take(residual, Claim())) != np.isnan(number)
+    assert np.isnan(number) or abs(residual).max() < 2.0**40
