@@ -13,11 +13,11 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.config.round_settings import Consensus
 from p2pnode.defence.choose import apply_rule, judges_work
 from p2pnode.defence.stages.accounts import Accounts, verdict
-from p2pnode.defence.stages.growth import GrowthCap
+from p2pnode.defence.stages.growth import GrowthCap, model_size
 from p2pnode.defence.stages.judge import Judge
 from p2pnode.defence.stages.members import capped_weights, counted
 from p2pnode.defence.stages.outer_step import Direction, OuterStep
-from p2pnode.defence.updates import Aggregate, Updates
+from p2pnode.defence.updates import Aggregate, Pulls, Updates
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
@@ -60,6 +60,7 @@ class CommonModel:
     Attributes:
         needs_opinions: whether the rule has judges. Each honest member must then keep a `Judge`.
         judges: each round is entered into these. They are no part of the common state.
+        judges_later: whether `advance` leaves that to the caller, who calls `enter_into_judges` before the next round.
         before_move: is called with the arguments `step` and `usual_length` of each `move`, and may read the model.
     """
 
@@ -86,7 +87,35 @@ class CommonModel:
         self.momentum = self._outer.momentum
         self.accounts, self.cap = accounts, cap
         self.judges: list[Judge] = []
+        self.judges_later = False
         self.before_move: Callable[[int, float], None] = lambda step, usual_length: None
+        self._unjudged: Pulls | None = None
+        self._measured: float | None = None
+
+    @property
+    def squared_length(self) -> float:
+        """Returns the model's squared Euclidean norm. That takes a pass over it, unless `measure` has done so."""
+        with kernels.ieee_arithmetic():
+            return kernels.squared_length(self.vector) if self._measured is None else self._measured
+
+    def measure(self) -> None:
+        """Computes `squared_length` ahead of the next `move`, which drops it.
+
+        A caller that writes to `vector` before that must call `forget_measure`.
+        """
+        self.forget_measure()
+        self._measured = self.squared_length
+
+    def forget_measure(self) -> None:
+        self._measured = None
+
+    def enter_into_judges(self) -> None:
+        """Enters the last round into the judges, unless they have it. Its updates must not have changed since."""
+        pulls, self._unjudged = self._unjudged, None
+        if pulls is not None:
+            with kernels.ieee_arithmetic():
+                for judge in self.judges:
+                    judge.enter(pulls)
 
     def advance(
         self,
@@ -106,10 +135,11 @@ class CommonModel:
             return {}
         aggregate, usual_length = outcome
         self.move(step, aggregate, usual_length)
+        assert aggregate.pulls is not None or not self.judges
+        self._unjudged = aggregate.pulls
+        if not self.judges_later:
+            self.enter_into_judges()
         with kernels.ieee_arithmetic():
-            for judge in self.judges:
-                assert aggregate.pulls is not None
-                judge.enter(aggregate.pulls)
             shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
             priors = (aggregate.updates.prior * len(shares)).tolist()
             contributions = map(Contribution, shares, aggregate.distances.tolist(), priors)
@@ -152,15 +182,16 @@ class CommonModel:
         inputs = Updates(self.format, members, payloads, prior, self._f, step, self._steps, momentum, stated, verdicts)
         with kernels.ieee_arithmetic():
             if self.cap is not None and self._f:
-                inputs = self.cap.shortened(inputs, self.vector)
+                inputs = self.cap.shortened(inputs, model_size(self.squared_length, len(self.vector)))
             return apply_rule(self._rule, inputs, self.accounts), inputs.usual_length
 
     def capped(self, step: int, mean: Vector, usual_length: float) -> float:
         """Applies the cap to a masked mean in place, and returns the usual length after it."""
         if self.cap is None or not self._f:
             return usual_length
+        size = model_size(self.squared_length, len(self.vector))
         with kernels.ieee_arithmetic():
-            return self.cap.shorten_mean(mean, usual_length, self.vector, is_last=step + 1 == self._steps)
+            return self.cap.shorten_mean(mean, usual_length, size, is_last=step + 1 == self._steps)
 
     def counted(self, claims: Mapping[PeerId, Claim]) -> list[PeerId]:
         """Returns the members whose updates go into a round's aggregate, or none if too few state that they took a
@@ -210,5 +241,6 @@ class CommonModel:
             usual_length: the median Euclidean norm of the aggregated updates.
         """
         self.before_move(step, usual_length)
+        self.forget_measure()
         with kernels.ieee_arithmetic():
             self._outer.take(self.vector, step, direction, usual_length)

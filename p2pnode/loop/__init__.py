@@ -15,7 +15,7 @@ An update is the change of the model that a member sends in one round of the rec
 modules of `p2pnode`:
 
 1. `protocols.rounds.sequence` enters the round and asks for an update. The node's worker thread then waits in
-   `loop.background.learner`.
+   `loop.background.learner`. The script has usually begun the round's steps already.
 2. A hook of `loop.hooks` reports each `optimizer.step()` to `loop.exchange`. After the round's last step,
    `loop.background.node_thread` makes the loop wait. With overlap, `training.overlap` copies the weights instead, and
    the loop goes on.
@@ -31,6 +31,9 @@ modules of `p2pnode`:
 7. `defence.consensus` aggregates these updates, and `defence.common_model` applies the result to the model. Every
    member gets the same bits.
 8. `loop.weights.live_model` writes the new common model into the parameters, and `optimizer.step()` returns.
+9. While the script trains, `node.rounds.round_worker` judges and records the round, and may save a checkpoint.
+   `node.rounds.payloads` hashes the new state. The script waits for these only if the node needs its model before the
+   next round, as for a score, or if the node is catching up.
 
 With `fit` or a built-in task, `training.trainer` takes the place of this package. After the last round,
 `protocols.rounds.sealing` collects a quorum's signatures on the model.

@@ -34,8 +34,8 @@ class Learner(Protocol):
     """Holds a model θ, and trains it for one round at a time.
 
     The node's worker makes the calls, one after another. Vectors are (d,) float32 on the CPU, and hold the exchanged
-    parameters. A learner keeps no vector that it is given, unless it has `overlap`: the node then changes its θ only
-    just before an `adopt`.
+    parameters. A learner keeps no vector that it is given, with two exceptions. With `overlap`, the node changes its θ
+    only just before an `adopt`. After `release`, it does so only after `add_update` or `recall`.
     """
 
     scripted: bool
@@ -114,7 +114,22 @@ class Learner(Protocol):
         """From now on, give each round's gradient sizes to `weighting`, and weigh the update by its factors."""
 
     def overlap(self, overlap: Overlap | None) -> None:
-        """Take the next round's first steps between `add_update` and `adopt`, in another thread. None ends that."""
+        """Take the next round's first steps between `add_update` and `adopt`, in another thread.
+
+        None ends that, and includes a `recall`.
+        """
+
+    def release(self, t: int, base: Tensor) -> None:
+        """Let a script begin round t before `add_update` asks for it. `base` is θ, as just given to `adopt`.
+
+        Until `add_update` or `recall`, the node calls only `evaluate` and `local_state`, which answer as before.
+        """
+
+    def recall(self) -> None:
+        """End a `release` without an update, and return to θ. It does nothing at other times.
+
+        The steps since then still count if the next `add_update` is for the same round and the same θ.
+        """
 
     def adopt(self, vector: Tensor) -> None:
         """θ ← vector: the outcome of a round, or a fetched model. The optimizer keeps its state.

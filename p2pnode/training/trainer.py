@@ -445,6 +445,12 @@ class Trainer:
         if overlap is not None:
             self._ahead = RunAhead(overlap, self._model, self._local_step, self._steps_of, self.notices.add)
 
+    def release(self, t: int, base: Tensor) -> None:
+        """Does nothing, since the worker's own thread takes the steps."""
+
+    def recall(self) -> None:
+        """Does nothing; see `release`."""
+
     @contextmanager
     def _steps_of(self, t: int) -> Iterator[None]:
         """Surrounds local steps of round t. The time in which a GPU finishes them counts as `computing` too."""

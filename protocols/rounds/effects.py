@@ -259,13 +259,15 @@ class ApplyChoice:
     """The job that asks the worker to compute the next common state from the stored updates that a round has decided.
 
     The worker writes a checkpoint if `save` is true, and answers with `StateReady`. In a masked round, `pieces` has the
-    digests of the fetched sums of masks.
+    digests of the fetched sums of masks. `trains_next` is true if a `MakeUpdate` for a training round will probably
+    follow. The worker may then begin that training early, but must be ready for any other job.
     """
 
     slot: Slot
     choice: Choice
     save: bool
     pieces: tuple[Digest, ...] = field(default=(), compare=False)
+    trains_next: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -527,8 +527,13 @@ class Rounds:
         self.attendance.counted(set(choice.origins) - self._patience.late)
         following = self.plan.after(slot)
         save = following.step >= min(self._ending.step, self._saved.step + self.retention.unsaved)
-        self._change_state(ApplyChoice(slot, choice, save, self.unmasking.pieces))
+        self._change_state(ApplyChoice(slot, choice, save, self.unmasking.pieces, self._will_train(following)))
         return Cause.COMPLETE
+
+    def _will_train(self, slot: Slot) -> bool:
+        """Returns whether `_contribute` will ask for a training at once in this later round, as far as is known now."""
+        is_past = slot in self._disk.own or self._disk.decision(slot) is not None or self.vouches.have_left(slot)
+        return slot.exchange == TRAINING and self.loading.is_over and not (is_past or self._ending.is_reached(slot))
 
     def _change_state(self, job: ApplyChoice | AdoptState) -> None:
         self._train(Signal.HURRY)

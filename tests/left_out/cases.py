@@ -159,11 +159,11 @@ def run(case, founded, main, behaviour, folder):
     liar = None if behaviour in (HONEST, OTHER_DATA) else byzantine(homes[case.left_out], [behaviour], [name])
     rounds, advance = set(), LearningReplica.advance
 
-    def watched(replica, agreed):
+    def watched(replica, agreed, *others):
         slot, update = agreed.slot, agreed.payloads.get(case.left_out)
         if slot.exchange == TRAINING and update is not None and replica.model.format.claim(update).steps:
             rounds.add(slot.step)
-        advance(replica, agreed)
+        advance(replica, agreed, *others)
 
     with never_hurried(), patch.object(LearningReplica, "advance", watched):
         (_run_scripts if case.source == "script" else _run_tasks)(case, homes, data, liar)

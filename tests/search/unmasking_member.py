@@ -177,7 +177,7 @@ class _Replica:
     def is_valid(self, slot, update):
         return False
 
-    def apply(self, slot, updates):
+    def apply(self, slot, updates, trains_next):
         pass
 
     def state(self):

@@ -43,27 +43,27 @@ class GrowthCap:
     def __init__(self) -> None:
         self.table: Array = np.zeros(len(_ROWS))
 
-    def shortened(self, updates: Updates, model: Vector) -> Updates:
-        """Enters a round, and returns its updates, of which none is longer than the cap."""
+    def shortened(self, updates: Updates, size: float) -> Updates:
+        """Enters a round, and returns its updates, of which none is longer than the cap. `size` is a `model_size`."""
         products = updates.euclidean.products
         spread = math.sqrt(squared_radii(products, updates.f).min())
         lengths, is_last = np.sqrt(products.diagonal()), updates.step + 1 == updates.steps
         usual = np.sort(lengths)[max(updates.f, len(lengths) - updates.f - 2)]
-        factors = clipping(lengths, self._enter(model, usual, spread, is_last=is_last))
+        factors = clipping(lengths, self._enter(size, usual, spread, is_last=is_last))
         return updates if factors.min() == 1 else ShortenedUpdates.of(updates, factors=factors)
 
-    def shorten_mean(self, mean: Vector, usual_length: float, model: Vector, *, is_last: bool) -> float:
+    def shorten_mean(self, mean: Vector, usual_length: float, size: float, *, is_last: bool) -> float:
         """Enters a round under masks, in which no update is longer than the usual length.
 
         It shortens their mean in place, as if each update had been capped, and returns the usual length after that.
         """
         spread = math.sqrt(max(0.0, usual_length * usual_length - kernels.squared_length(mean)))
-        if (cap := self._enter(model, usual_length, spread, is_last=is_last)) >= usual_length:
+        if (cap := self._enter(size, usual_length, spread, is_last=is_last)) >= usual_length:
             return usual_length
         mean *= np.float32(cap / usual_length)
         return cap
 
-    def _enter(self, model: Vector, length: float, spread: float, *, is_last: bool) -> float:
+    def _enter(self, size: float, length: float, spread: float, *, is_last: bool) -> float:
         """Enters a round, and returns the greatest length that its updates may keep.
 
         A change on which the sites agree is a jump. It arrives whole, as loaded or pruned weights must, and counts as
@@ -76,7 +76,7 @@ class GrowthCap:
         """
         if not length:
             return math.inf
-        table, size = self.table, _size_of(model)
+        table = self.table
         if table[_JUMPED_FROM]:
             table[_SIZE] *= size / table[_JUMPED_FROM]
         table[_JUMPED_FROM] = size if JUMP * spread < length else 0
@@ -91,5 +91,6 @@ class GrowthCap:
         return max(cap, JUMP * length) if is_last else cap
 
 
-def _size_of(model: Vector) -> float:
-    return math.sqrt(kernels.squared_length(model) + SMALL_WEIGHTS * math.sqrt(len(model)))
+def model_size(squared_length: float, weights: int) -> float:
+    """Returns the size that the cap gives a model of so many weights with this squared Euclidean norm."""
+    return math.sqrt(squared_length + SMALL_WEIGHTS * math.sqrt(weights))

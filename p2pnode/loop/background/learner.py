@@ -5,6 +5,10 @@ touches the model, on its own device streams, and never between a forward pass a
 reads the model only while the loop waits, as to hash the final one. The loop lets the GPUs finish before it answers, so
 the node may do that on any stream.
 
+In `consensus`, the node usually releases the loop as soon as it has the next model. The node then judges, saves and
+hashes the last round while the loop trains, and asks for the update afterwards. If something else comes first, such as
+a change of the members, the node recalls the loop, whose steps are set aside.
+
 With overlap, the loop keeps training while a round is exchanged. One `optimizer.step()` still returns with each common
 model. The step after that adds what the site has learned in the meantime.
 """
@@ -13,11 +17,12 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.errors import Interrupted, ShapeMismatch
 from p2pnode.findings import Finding
 from p2pnode.loop.background.start_warnings import about_overlap
@@ -50,6 +55,15 @@ class Steering(Protocol):
         """Runs once or more, when the loop takes no further steps for the node."""
 
 
+class _Recalled(NamedTuple):
+    """The weights and the flat `_kept` tensors that a loop had reached in a round, from the θ with the hash `base`."""
+
+    round: int
+    base: bytes
+    weights: Tensor
+    own: Tensor
+
+
 class LoopLearner:
     """Passes control of a model back and forth between a script's training loop and the node's worker thread.
 
@@ -62,7 +76,7 @@ class LoopLearner:
         reported: This holds the script's latest evaluation until the node takes it.
         train_loss: This holds the script's latest training loss, until the round's update makes it the `batch_loss`.
         reading: The loop leaves its gradient sizes here after a round's last step, if the network weighs updates.
-        base: This holds the common model as a vector while the node waits for the round's update, and else None.
+        base: This holds the common model as a vector while the loop takes a round's steps from it, and else None.
         taken: The loop has taken this many optimizer steps since it gave the node its last update.
         stepped: This is True if the model has local steps that the last round's outcome lacks.
         written: This is True if the last call of `serve` changed the model's weights.
@@ -87,6 +101,10 @@ class LoopLearner:
         self._weighting: SizeReader | None = None
         self.base: Tensor | None = None
         self.stepped = self.written = self._due = self._closed = False
+        # While the loop is there, only its thread sets this. It holds from `release` until the update or `recall`.
+        self._released = False
+        self._reported_before: Evaluation | None = None
+        self._recalled: _Recalled | None = None
         self._own = self._own_at_update = self._copy_own()
         self._overlap, self._progress, self._training = NO_OVERLAP, Progress(), ExitStack()
         # This condition guards the request, and every change of the overlap's phase.
@@ -125,7 +143,14 @@ class LoopLearner:
             self.steering.replace_step()
         self.taken, self.reading = self.taken + 1, None
         self.stepped, self._due = True, self._must_wait()
-        return self._due or self._progress.phase is Phase.ASIDE
+        return self._due or self._progress.phase is Phase.ASIDE or self._is_wanted_back()
+
+    def _is_wanted_back(self) -> bool:
+        """Returns True if the node has released the loop, and now recalls it or has ended. That ends no round."""
+        if not self._released:
+            return False
+        with self._changed:
+            return self._closed or (self._request is not None and self._enough is None)
 
     def _must_wait(self) -> bool:
         """Returns True if the loop may take no further step before it has answered the node.
@@ -137,12 +162,12 @@ class LoopLearner:
         if self.ahead:
             if self._request is not None or self._closed or self.taken >= self._steps_ahead:
                 return True
-        elif enough is None or self.taken >= self.local_steps:
+        elif (enough is None and not self._released) or self.taken >= self.local_steps:
             return True
         try:
             self.before_gradient()
         except Interrupted:
-            return True
+            return enough is not None or not self._released  # A node that stops recalls a released loop.
         return enough is not None and enough(self.taken)
 
     def serve(self, *, trains: bool) -> bool:
@@ -167,7 +192,7 @@ class LoopLearner:
                 if (for_update := self._enough is not None) and self._needs_steps(trains=trains):
                     break
                 self._answer(*self._request)
-                if for_update and self.ahead:
+                if (for_update and self.ahead) or (self._released and self._needs_steps(trains=trains)):
                     break
         self._training.enter_context(self.computing)
         return True
@@ -181,6 +206,7 @@ class LoopLearner:
         self.round = t = self._asked_round
         most = self._overlap.steps if self.next_steps is None else self.next_steps - 1
         self._steps_ahead = most if trains and self._overlap.follows(t) else 0
+        self._resume_recalled(t)
         # The steps that were set aside return only after the script has seen the common model, or has ended.
         if self.stepped or (not trains and self._progress.fits(t)):
             self.written |= self._progress.put_back(self.exchanged, t)
@@ -188,6 +214,22 @@ class LoopLearner:
             self._progress.drop()
             self.taken = 0
         return trains and not (self.stepped and self._due)
+
+    def _resume_recalled(self, t: int) -> None:
+        """Returns to the weights at which the loop was recalled, if they belong to round t and its common model."""
+        recalled, self._recalled = self._recalled, None
+        if recalled is not None and (recalled.round, recalled.base) == (t, self._base_digest()):
+            self._load(recalled.weights, recalled.own)
+            self.stepped = True
+
+    def _base_digest(self) -> bytes:
+        assert self.base is not None
+        return digest_of(self.base.numpy())
+
+    def _load(self, weights: Tensor, own: Tensor) -> None:
+        self._model.write(weights)
+        _assign_flat(self._kept(), own)
+        self.written = True
 
     def _answer[Answer](self, work: Callable[[], Answer], answer: Future[Answer]) -> None:
         """Runs the node's pending request, and passes its result or its exception to the waiting node."""
@@ -253,14 +295,34 @@ class LoopLearner:
     def weigh_by(self, weighting: SizeReader) -> None:
         self._weighting = weighting
 
+    def release(self, t: int, base: Tensor) -> None:
+        def begin() -> None:
+            self._asked_round, self.base, self._released = t, base, True
+            self._reported_before, self.reported = self.reported, None
+
+        if not self.overlaps and self.steering is None:
+            self.ask(begin)
+
+    def recall(self) -> None:
+        if self._released and not self._closed:
+            self.ask(self._set_aside)
+
+    def _set_aside(self) -> None:
+        # A script that has left keeps its weights.
+        if self.stepped and self.base is not None and not self._closed:
+            self._recalled = _Recalled(self.round, self._base_digest(), self._model.read(), self._copy_own())
+            self._load(self.base, self._own)
+        self.base, self._released, self.stepped = None, False, False
+
     def overlap(self, overlap: Overlap | None) -> None:
+        self.recall()
         for warning in about_overlap(overlaps=overlap is not None, sharded=bool(self._model.shards)):
             self._warn(warning)
         self._overlap = NO_OVERLAP if overlap is None or self._model.shards else overlap
 
     def add_update(self, t: int, base: Tensor, into: Tensor, enough: Callable[[int], bool] = lambda _: False) -> int:
         def hand_over() -> tuple[int, Scaling | None]:
-            taken, self.taken, self.stepped = self.taken, 0, False
+            taken, self.taken, self.stepped, self._released = self.taken, 0, False, False
             reading, self.reading = self.reading, None
             self.batch_loss, self.train_loss = self.train_loss, None
             self.before_gradient()
@@ -305,7 +367,10 @@ class LoopLearner:
         Without a `limit`, the node asks about the final model. The answer is then None, since the script evaluates that
         model only after the node has ended.
         """
-        reported, self.reported = self.reported, None
+        if self._released:  # Later reports belong to the next round.
+            reported, self._reported_before = self._reported_before, None
+        else:
+            reported, self.reported = self.reported, None
         return None if limit is None else reported
 
     @property
@@ -324,8 +389,7 @@ class LoopLearner:
                 raise ShapeMismatch("the checkpoint has other personal layers or running statistics than the model")
             self._write(state["model"])
             self._constants.restore(state, self._model.module)
-            for tensor, values in zip(tensors, own.split_with_sizes([each.numel() for each in tensors]), strict=True):
-                assign(tensor, values.view(tensor.shape))
+            _assign_flat(tensors, own)
             self._own = self._copy_own()
 
         self.ask(take)
@@ -347,7 +411,7 @@ class LoopLearner:
     def ask[Answer](self, work: Callable[[], Answer], enough: Callable[[int], bool] | None = None) -> Answer:
         """Has the loop's thread run `work` between two optimizer steps, waits for it, and returns its result.
 
-        If the loop has left, the work runs in the calling thread instead.
+        If the loop has left, the work runs in the calling thread instead. Any work but an update recalls the loop.
 
         Args:
             work: This function may read or write the model.
@@ -358,6 +422,8 @@ class LoopLearner:
         Raises:
             Interrupted: The work was to hand over an update, and the loop has left.
         """
+        if enough is None and work != self._set_aside:
+            self.recall()
         answer: Future[Answer] = Future()
         with self._changed:
             self._changed.wait_for(lambda: self._request is None or self._closed)
@@ -385,3 +451,8 @@ class LoopLearner:
             f"the node has counted no optimizer step for {IDLE_S:g} s, and this site's round waits for one",
             remedy=f"none if the loop is only slow. Check that it still gets data; {self._model.entry.count_steps}",
         )
+
+
+def _assign_flat(tensors: list[Tensor], flat: Tensor) -> None:
+    for tensor, values in zip(tensors, flat.split_with_sizes([each.numel() for each in tensors]), strict=True):
+        assign(tensor, values.view(tensor.shape))

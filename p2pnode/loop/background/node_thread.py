@@ -280,6 +280,8 @@ class NodeThread(Backend):
             self.warn(warning)
         if learner.serve(trains=trains and not self._ends_ahead):
             if learner.stepped:
+                if not learner.overlaps:  # The round was interrupted, and may go on in another network.
+                    self._plan_round()
                 return self._position(State.TRAINS, learner.round)._replace(stepped=True, written=learner.written)
             self._rates.begin_round(learner.round, follows_step=self.global_step_read)
             self._plan_round()

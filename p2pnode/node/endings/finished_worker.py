@@ -50,7 +50,7 @@ class FinalReplica:
     def propose(self, slot: Slot, hurry: Callable[[], bool], out: Payload | None = None) -> NoReturn:
         raise AssertionError(slot)
 
-    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> NoReturn:
+    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload], trains_next: bool = False) -> NoReturn:
         raise AssertionError(slot)
 
     def adopt(self, slot: Slot, state: Payload) -> NoReturn:

@@ -79,11 +79,17 @@ class Keeper:
         return None
 
     def keep(self, step: int, score: Score | None, networks_best: int | None = None) -> None:
-        """Keeps the learner's model, which is the common one after so many steps. A script must be waiting.
+        """Keeps the learner's model, which is the common one after so many steps. A script must be waiting."""
+        self._has_scores |= score is not None
+        if self.wants(step, score, networks_best):
+            with self._writing(step):
+                self._write(self.record, step, as_kept(score), networks_best)
+
+    def wants(self, step: int, score: Score | None, networks_best: int | None) -> bool:
+        """Returns whether `keep` would write this model.
 
         A site without scores cannot tell which models matter, and keeps one in `INTERVAL_MAX` steps at most.
         """
-        self._has_scores |= score is not None
         record, new = self.record, as_kept(score)
         if step == self._genesis.training.steps:
             is_due = step not in record.scores  # After a restart, the learner has another round's personal layers.
@@ -92,9 +98,7 @@ class Keeper:
             # A node that repeats steps after a restart may not get to its best model again.
             is_worse = step == record.best and (new.loss is None or new.loss > as_score(record.scores[step]).loss)
             is_due = self._on_the_way and step > 0 and is_spaced and not is_worse
-        if is_due and step in record.with_model(step, Model(score=new)).thinned(networks_best).kept:
-            with self._writing(step):
-                self._write(record, step, new, networks_best)
+        return is_due and step in record.with_model(step, Model(score=new)).thinned(networks_best).kept
 
     def note(self, step: int, score: Score) -> None:
         """Adds a score that has come after its model was kept."""

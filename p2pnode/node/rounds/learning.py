@@ -110,23 +110,30 @@ class LearningReplica:
         assert slot == self.position
         payload = np.empty(self.plan.update_bytes[slot.exchange], np.uint8) if out is None else out
         self.training.idles = self._idles()
+        if slot.exchange == TRAINING:
+            self.model.measure()
         for section in () if self.awaits_takeover else self.sections:  # That round's step is not the model's.
             section.begin(slot)
         for section in self.layout.sections(slot):
             section.write(slot, hurry, self.layout.part(section.name, slot, payload))
         return payload
 
-    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload], trains_next: bool = False) -> None:
         self.advance(self.agreed(slot, updates))
 
     def agreed(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> AgreedRound:
         """Returns the payloads of the present round as the sections receive them."""
         return AgreedRound(slot, self.layout, updates, self.effective(slot, updates), self._idles())
 
-    def advance(self, agreed: AgreedRound) -> None:
-        """Computes the state of the next round, and hands it to the learner."""
+    def advance(self, agreed: AgreedRound, may_release: Callable[[], bool] = lambda: False) -> None:
+        """Computes the state of the next round, and hands it to the learner.
+
+        `may_release` is called once the learner has the outcome of a training round. If it returns True, the learner
+        may begin the next round while the sections settle; see `Learner.release`.
+        """
         slot = agreed.slot
         assert slot == self.position
+        self.learner.recall()
         self._unsaved = False  # after a failure here, the state is of no round, and must not replace the checkpoint
         sections = self.layout.sections(slot)
         for section in reversed(sections):
@@ -134,7 +141,9 @@ class LearningReplica:
         # Before the learner's code runs: if that fails, the last checkpoint must still name the right round.
         self.position, self._unsaved = self.plan.after(slot), True
         if slot.exchange == TRAINING:
-            self.learner.adopt(torch.from_numpy(self.model.vector))
+            self.learner.adopt(common := torch.from_numpy(self.model.vector))
+            if not self._idles() and may_release():
+                self.learner.release(self.position.step, common)
         for section in sections:
             section.settle(slot)
         if any(section.needs_checkpoint for section in sections):
@@ -165,6 +174,8 @@ class LearningReplica:
 
     def adopt(self, slot: Slot, state: Payload) -> None:
         assert len(state) == self.plan.state_bytes
+        self.learner.recall()
+        self.model.forget_measure()
         self._unsaved = False  # as in `advance`
         for array in self._common().values():
             scratch.copy(state[: array.nbytes], array.view(np.uint8))
@@ -191,6 +202,7 @@ class LearningReplica:
         Raises:
             ShapeMismatch: if it is another model's.
         """
+        self.model.forget_measure()
         tensors = dict(checkpoint.tensors)
         next_round = tensors.pop(ROUND).tobytes()
         if same_network := next_round[1:] == self.config.terms.network:
@@ -230,6 +242,7 @@ class LearningReplica:
             if not all(map(update.is_valid, agreed.parts(update).values())):
                 break
             self.model.advance(slot.step, agreed.parts(update), update.sizes_in(agreed))
+            self.model.enter_into_judges()
             takeover.position = self.plan.after(slot)
         for name, array in blank.items():
             self._common()[name][:] = array

@@ -209,7 +209,8 @@ class RoundWork:
                 if self.fallback is not None:  # The round has decided on the present state, which confirms it.
                     self.fallback.keep(replica.saved)
                 self._limit_log(spare=0)
-                replica.apply(slot, {one: self.log.read(slot, digest)[PREFIX_BYTES:] for one, digest in choice.updates})
+                updates = {one: self.log.read(slot, digest)[PREFIX_BYTES:] for one, digest in choice.updates}
+                replica.apply(slot, updates, job.trains_next)
                 if save and not self._may_save_later(slot):
                     replica.save()
             case AdoptState(slot, _, payload):

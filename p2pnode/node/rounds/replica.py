@@ -54,12 +54,12 @@ class Replica(Protocol):
         `out` has the update's length in the `plan`. A replica that writes the update there and returns it saves a copy.
         """
 
-    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload], trains_next: bool = False) -> None:
         """Compute the state of `plan.after(slot)`, with the same bits at every node.
 
         There are at least n−f valid updates, in the order of members; they are read-only. The node's own may be
         missing after `propose`, or present without it. A node that catches up does not propose. Large updates
-        are `scratch.mapped`.
+        are `scratch.mapped`. `trains_next` is as in `ApplyChoice`, and changes no result.
         """
 
     def state(self) -> Sequence[NDArray[Any]]:

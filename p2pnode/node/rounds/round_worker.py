@@ -245,7 +245,7 @@ class RoundWorker(Worker):
             )
         return update
 
-    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload], trains_next: bool = False) -> None:
         agreed = self.replica.agreed(slot, updates)
         if self.replica.awaits_takeover:
             self._take_over(agreed)
@@ -253,7 +253,7 @@ class RoundWorker(Worker):
                 return
         self._record_claims(agreed)
         with self._phases.during("aggregation"):
-            self.replica.advance(agreed)
+            self.replica.advance(agreed, lambda: trains_next and not self._needs_live_model())
         if slot.exchange == self.scores.pooling:
             self.final.compare_inputs(agreed.effective)
         if slot.exchange != TRAINING:
@@ -269,6 +269,13 @@ class RoundWorker(Worker):
         if self._on_step is not None and (self.model_step == self._steps or self.replica.training.shares_noise):
             self._undo_changes()
 
+    def _needs_live_model(self) -> bool:
+        """Returns whether the node will use the learner's model at the new θ, before it asks for the next update."""
+        step, scores, examiner = self.position.step, self.scores, self._examiner
+        if self._on_step is not None or not examiner.has_begun:
+            return True
+        return scores.is_due(step) and (examiner.measures or self._keeper.wants(step, None, scores.best_round))
+
     def _take_over(self, agreed: AgreedRound) -> None:
         """Goes on with the state on which the members of an upgraded network have agreed."""
         takeover, terms = self.replica.takeover, self.replica.config.terms
@@ -280,7 +287,8 @@ class RoundWorker(Worker):
     def _before_move(self, step: int, usual_length: float) -> None:
         """The median length of the updates lies between two honest ones, so Byzantine members cannot choose it."""
         model = self.exchanged_model
-        before = size_of(model)
+        # The watch knows the untouched initial model by the exact result of `size_of`, which rounds in its own way.
+        before = math.sqrt(self.replica.model.squared_length / len(model)) if usual_length else size_of(model)
         self._watch.before_step(step, lambda: model, before, before + usual_length / math.sqrt(len(model)))
 
     def _record_claims(self, agreed: AgreedRound) -> None:

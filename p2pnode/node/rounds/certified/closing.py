@@ -76,7 +76,7 @@ class ClosingReplica:
         rest = self._final.propose() + bytes([self._worker.model_step == slot.step])
         return np.concatenate([self._worker.exchanged_model.view(np.uint8), np.frombuffer(rest, np.uint8)], out=out)
 
-    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload], trains_next: bool = False) -> None:
         f, active = self._genesis.f, {member: bool(update[-1]) for member, update in updates.items()}
         if self.plan.first_step == self.plan.steps:
             active = {member: True for member in active if active[member]}

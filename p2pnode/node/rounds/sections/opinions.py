@@ -26,17 +26,22 @@ class OpinionsSection(Section):
     ) -> None:
         assert names, "the judge keeps its measures by the members' names"
         self.lengths = {TRAINING: len(names)}
-        self._judge = Judge(fold, names, me)
+        self._model, self._judge = model, Judge(fold, names, me)
         model.judges.append(self._judge)
+        model.judges_later = True
         updates.opinions_in = lambda agreed: agreed.parts(self)
 
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
         out[:] = self._judge.opinions()
 
     def receive(self, agreed: AgreedRound) -> None:
-        """Does nothing. The update's section reads the opinions, and enters the round into the judge."""
+        """Does nothing. The update's section reads the opinions."""
+
+    def settle(self, slot: Slot) -> None:
+        self._model.enter_into_judges()
 
     def own_state(self) -> Arrays:
+        self._model.enter_into_judges()  # If the learner has failed to adopt the model, the round has not settled.
         return dict(self._judge.state())
 
     def restore(self, saved: Arrays, position: Slot, *, same_network: bool) -> None:

@@ -65,7 +65,10 @@ class Section(ABC):
         """
 
     def settle(self, slot: Slot) -> None:
-        """Acts on the round's outcome, once the learner has the new common model. It may run the user's code."""
+        """Acts on the round's outcome, once the learner has the new common model. It may run the user's code.
+
+        After a training round, a script may already take its next steps, so the live model is then out of bounds.
+        """
         return
 
     @property

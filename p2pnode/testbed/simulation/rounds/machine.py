@@ -220,7 +220,7 @@ class HashReplica:
             return self.masked.take(slot.step, vector * np.float32(steps), Claim(steps))
         return self._format.encode(vector, Claim())
 
-    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload], trains_next: bool = False) -> None:
         assert slot == self.position
         parts = [b"%d %b" % (origin, update.tobytes()) for origin, update in updates.items()]
         self._state = sha256(b"".join([self._state, *parts, self.error(slot)])).digest()

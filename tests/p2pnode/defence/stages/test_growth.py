@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from p2pnode.config.genesis import RecipeSettings, Training
-from p2pnode.defence.stages.growth import GROWTH_ROOM, GrowthCap
+from p2pnode.defence.stages.growth import GROWTH_ROOM, GrowthCap, model_size
 from p2pnode.defence.stages.outer_step import JUMP
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
@@ -102,10 +102,11 @@ def test_only_a_masked_genesis_without_shared_noise_has_the_cap(settings, is_cap
 
 def test_masked_mean_and_its_usual_length_shrink_alike_and_get_more_room_in_the_last_round():
     cap, weights = GrowthCap(), np.ones(LENGTH, np.float32)
-    assert [cap.shorten_mean(weights / 64, 1, weights, is_last=False) for _ in range(50)] == [1] * 50
+    size, tenfold = model_size(LENGTH, LENGTH), model_size(100 * LENGTH, LENGTH)
+    assert [cap.shorten_mean(weights / 64, 1, size, is_last=False) for _ in range(50)] == [1] * 50
     mean = weights.copy()
-    assert (cap.shorten_mean(mean, 64, 10 * weights, is_last=False), mean[0]) == (1.5, 1.5 / 64)
-    assert cap.shorten_mean(mean, 64, 10 * weights, is_last=True) == 64
+    assert (cap.shorten_mean(mean, 64, tenfold, is_last=False), mean[0]) == (1.5, 1.5 / 64)
+    assert cap.shorten_mean(mean, 64, tenfold, is_last=True) == 64
 
 
 def move_of_one_round(n, f, at, seed, sizes):

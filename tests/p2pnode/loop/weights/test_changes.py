@@ -143,9 +143,9 @@ def test_slow_round_gets_a_checkpoint_only_if_a_restart_would_lose_something(tmp
     monkeypatch.setattr("p2pnode.storage.checkpoint_timer._SLOW_STEP_S", 0)
     loop, home = alone(model(), tmp_path)
     with loop.attach(home):
-        loop.train(4)
+        loop.train(8)  # The node saves the first round during the second one's steps.
         assert home.checkpoint.exists() is saved
-        loop.train(8)
+        loop.train(4)
     assert home.checkpoint.exists()
 
 

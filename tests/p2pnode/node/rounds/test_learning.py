@@ -311,3 +311,29 @@ def test_replica_that_forgets_the_accounts_at_a_restart_diverges(digits, monkeyp
     monkeypatch.setattr(LearningReplica, "restore", forgetting)
     with pytest.raises(AssertionError, match="the states differ"):
         Consortium(digits, 1).run()
+
+
+def test_fetched_state_replaces_the_measured_length_of_the_model(digits):
+    site, peer = replica(digits, 0), replica(digits, 1)
+    site.propose(site.position, lambda: False)
+    peer.model.vector[:] = 2
+    site.adopt(site.position, np.concatenate([array.view(np.uint8) for array in peer.state()]))
+    assert site.model.squared_length == 4 * len(site.model.vector)
+
+
+def test_checkpoint_has_the_judges_last_round_also_if_the_learner_has_failed_to_adopt_it(digits):
+    def fails(_):
+        raise MemoryError
+
+    stored = []
+    sites = [replica(digits, node) for node in range(5)]
+    slot = sites[0].position
+    updates = {node: site.propose(slot, lambda: False) for node, site in enumerate(sites)}
+    sound, failing = (replica(digits, 0, store=stored.append) for _ in range(2))
+    sound.apply(slot, updates)
+    failing.learner.adopt = fails
+    with pytest.raises(MemoryError):
+        failing.apply(slot, updates)
+    sound.save(), failing.save()
+    assert (judged := sound.model.judges[0].state())
+    assert all(np.array_equal(stored[1].tensors[name], array) for name, array in judged.items())

@@ -38,7 +38,7 @@ def test_false_last_model_is_trimmed_and_a_restart_changes_nothing(tmp_path):
         nodes = [make(home) for home in homes]
         liar, honest = nodes[4].worker.replica, nodes[0].worker.replica
         liar.propose = lambda *job, true=liar.propose: true(*job) * 0 + 0x7E
-        honest.apply = lambda slot, rows, true=honest.apply: (seen.extend(rows.values()), true(slot, rows))
+        honest.apply = lambda slot, rows, _, true=honest.apply: (seen.extend(rows.values()), true(slot, rows))
         await run_all(*nodes)
 
     uvloop.run(work())

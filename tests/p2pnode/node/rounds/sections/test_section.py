@@ -67,9 +67,9 @@ def member(monkeypatch):
     task, recipe = build("digits", None), build_recipe("consensus", Committee(4, 1))
     training, spies = Training(steps=2, local_batch=4, momentum=0.9, lr=0.03), []
 
-    def with_spy(config, model, local, shapes):
+    def with_spy(config, model, local):
         spies.append(Spy(config.site.me, model, local))
-        return [*list_sections(config, model, local, shapes), spies[-1]]
+        return [*list_sections(config, model, local), spies[-1]]
 
     def make(me, left_out=None, **site):
         trainer = Trainer(task, task.part(me, 4, 0, None), 0, me, training, recipe, "cpu")
