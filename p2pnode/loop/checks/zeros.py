@@ -26,14 +26,17 @@ class LostZeros(Check):
     _own: Sequence[Tensor] = ()
 
     def before_round(self, optimizers: Sequence[Optimizer]) -> None:
-        self._own = self._zeros()
+        self._own = self._nonzeros()
 
     def after_round(self) -> None:
         before, own = self._common, self._own
-        self._common, self._own = self._zeros(), ()
+        self._common, self._own = self._nonzeros(), ()
         for old, made, new in zip(before, own, self._common, strict=False):
-            if len(old) == len(made) and (made & ~old & ~new).sum() >= max(_LOST_MIN, _LOST_SHARE * len(made)):
+            if made.all() or len(old) != len(made):
+                continue
+            if (old & ~made & new).sum() >= max(_LOST_MIN, _LOST_SHARE * len(made)):
                 self.warn(NOT_KEPT)
 
-    def _zeros(self) -> list[Tensor]:
-        return [each == 0 for each in samples(self.model.exchanged)]
+    def _nonzeros(self) -> list[Tensor]:
+        """A cast takes about half the time of a comparison."""
+        return [each.bool() for each in samples(self.model.exchanged)]

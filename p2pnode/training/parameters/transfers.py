@@ -7,6 +7,7 @@ training has queued, nor delays them. The host waits once for a parcel of many c
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
+from threading import get_ident
 from typing import Protocol
 
 import torch
@@ -168,8 +169,8 @@ class Transfers:
         self.follow(tensors)
 
         def upload(lane: Lane, parcel: Sequence[Tensor], places: Sequence[slice]) -> None:
-            lane.upload(sources := [vector[place] for place in places], parcel)
-            _touched(*sources)
+            lane.upload([vector[place] for place in places], parcel)
+            _touched(vector, *places)
 
         self._each_parcel(tensors, upload)
         for lane in self._lanes.values():
@@ -180,7 +181,8 @@ class Transfers:
 
         def download(lane: Lane, parcel: Sequence[Tensor], places: Sequence[slice]) -> None:
             for values, place in zip(lane.download(parcel), places, strict=True):
-                _touched(into[place].copy_(values))
+                into[place].copy_(values)
+                _touched(into, place)
 
         self._each_parcel(tensors, download)
 
@@ -199,12 +201,13 @@ class Transfers:
         def add(change: Tensor, place: slice) -> None:
             if scaling is not None:
                 scaling.apply(change, place)
-            _touched(into[place].add_(change))
+            into[place].add_(change)
+            _touched(into, place)
 
         def take_back(change: Tensor, place: slice) -> None:
             assert scaling is not None
             scaling.take_back(change, place, into[place])
-            _touched(into[place])
+            _touched(into, place)
 
         self._require_finite(tensors, t)
         self._each_change(tensors, base, add)
@@ -217,16 +220,20 @@ class Transfers:
     def _each_change(
         self, tensors: Sequence[Tensor], base: Tensor, use: Callable[[Tensor, slice], None], begin: int = 0
     ) -> None:
-        """Calls `use` with each chunk's difference from `base` as a new tensor, and with its slice of the flat vector.
+        """Calls `use` with each chunk's difference from `base`, and with its slice of the flat vector.
 
-        The tensors' elements begin at the index `begin` of that vector.
+        `use` may overwrite the difference, and must not keep it. The tensors' elements begin at the index `begin`.
         """
+        buffers: dict[int, Tensor] = {}  # Each thread reuses one. New memory for each chunk would cost page faults.
 
         def subtract(lane: Lane, parcel: Sequence[Tensor], places: Sequence[slice]) -> None:
             for values, now, within in zip(parcel, lane.download(parcel), places, strict=True):
                 before = base[place := slice(begin + within.start, begin + within.stop)]
-                use(now - before.to(values.dtype).float(), place)
-                _touched(before)
+                if (buffer := buffers.get(get_ident())) is None or buffer.numel() < now.numel():
+                    buffer = buffers[get_ident()] = torch.empty_like(now)
+                rounded = before if values.dtype == torch.float32 else before.to(values.dtype).float()
+                use(torch.sub(now, rounded, out=buffer[: now.numel()]), place)
+                _touched(base, place)
 
         self._each_parcel(tensors, subtract)
 
@@ -266,12 +273,13 @@ class Transfers:
 def _parcels(all_chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:
     """Groups the chunks of each GPU into parcels of at most `PARCEL_BYTES` in float32, unless one chunk is larger.
 
-    Any other chunk is a parcel by itself. The chunks of one device keep their order.
+    Any other device's parcels have at most `CHUNK` numbers. The chunks of one device keep their order.
     """
 
     def kind_and_size(chunk: Chunk) -> tuple[torch.device, int]:
         values, _ = chunk
-        return values.device, values.numel() * torch.float32.itemsize if is_gpu(values.device) else PARCEL_BYTES
+        room = torch.float32.itemsize if is_gpu(values.device) else PARCEL_BYTES // CHUNK
+        return values.device, values.numel() * room
 
     return grouped(all_chunks, kind_and_size, PARCEL_BYTES)
 
@@ -289,10 +297,13 @@ def _last_byte(tensor: Tensor) -> int:
     return tensor.data_ptr() + elements * tensor.itemsize - 1
 
 
-def _touched(*pieces: Tensor) -> None:
-    for piece in pieces:
-        if piece.is_cpu:
-            scratch.touched(piece.detach().numpy())
+def _touched(vector: Tensor, *places: slice) -> None:
+    """Reports used slices to `scratch.touched` in whole `CHUNK`s. A report takes longer than a small tensor's copy."""
+    for place in places:
+        start = place.start - place.start % CHUNK
+        stop = place.stop if place.stop == vector.numel() else place.stop - place.stop % CHUNK
+        if start < stop and vector.is_cpu:
+            scratch.touched(vector[start:stop].detach().numpy())
 
 
 def chunks(tensors: Iterable[Tensor]) -> Iterator[Chunk]:
@@ -303,6 +314,7 @@ def chunks(tensors: Iterable[Tensor]) -> Iterator[Chunk]:
     begin = 0
     for tensor in tensors:
         whole = tensor.detach() if tensor.ndim else tensor.detach().unsqueeze(0)
-        for values in torch.split(whole, max(1, CHUNK * len(whole) // max(1, whole.numel()))):
+        size = whole.numel()
+        for values in [whole] if size <= CHUNK else torch.split(whole, max(1, CHUNK * len(whole) // size)):
             yield values, slice(begin, begin + values.numel())
             begin += values.numel()
