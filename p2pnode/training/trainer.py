@@ -51,7 +51,6 @@ from p2pnode.training.parameters.normalisation import (
 from p2pnode.training.parameters.personal_constants import PersonalConstants
 from p2pnode.training.parameters.tensors import small_buffers
 from p2pnode.training.parameters.transfers import CHUNK, Scaling, Transfers
-from p2pnode.training.run_ahead import RunAhead
 from p2pnode.training.tasks.task import Task
 
 if TYPE_CHECKING:
@@ -61,6 +60,7 @@ if TYPE_CHECKING:
     from p2pnode.training.gradient_weighting.weighting import SizeReader
     from p2pnode.training.optimizers.common_epoch import CommonEpoch
     from p2pnode.training.optimizers.own_optimiser import OwnOptimiser
+    from p2pnode.training.run_ahead import RunAhead
 
 # Larger batches leave the caches: 1,000 samples at a time took 1.5 times as long.
 EVALUATION_BATCH = 200
@@ -443,6 +443,8 @@ class Trainer:
                 self._optimiser.restore({})  # it knows the gradients of an update that may be lost, and made again
         self._ahead = None
         if overlap is not None:
+            from p2pnode.training.run_ahead import RunAhead
+
             self._ahead = RunAhead(overlap, self._model, self._local_step, self._steps_of, self.notices.add)
 
     def release(self, t: int, base: Tensor) -> None:
