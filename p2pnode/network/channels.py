@@ -7,8 +7,8 @@ import asyncio
 import struct
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from itertools import islice
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Protocol, cast
 
@@ -20,7 +20,8 @@ from p2pnode.arrays.vectors import WireVector
 from p2pnode.errors import FrameTooLarge, LinkError, Malformed, P2PNodeError, WireError
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.network.codec import MESSAGE_BYTES_MAX
-from p2pnode.network.compression import PIECE_BYTES, Compressor, Frames
+from p2pnode.network.compression import Compressor, Frames
+from p2pnode.network.pipelines import BATCH_BYTES, Compression, Expansion
 from p2pnode.network.rate_limits import PeerRateLimiter
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
@@ -268,7 +269,7 @@ class IncomingVector:
         return self._hasher.digest()
 
     def advance(self, nbytes: int) -> None:
-        """Hash the bytes that arrived, while they are in the core's cache. A thread beside the loop took longer."""
+        """Hash the bytes that the caller has just written, while they are in its core's cache."""
         begin, self.filled = self.filled, self.filled + nbytes
         self._hasher.update(piece := self._bytes[begin : self.filled])
         scratch.touched(piece)
@@ -304,11 +305,15 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         self._peer = peer
         self._queue: deque[tuple[Slot, Digest, int, WireVector]] = deque()
         self._sending: memoryview | None = None
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="compression")
+        """It starts with the first long compressed vector, and ends with the connection."""
         self._compressor = Compressor()
-        self._compressing: Iterator[bytes] | None = None
+        self._compression: Compression | None = None
         """The frames of the vector that is being sent, if it is compressed."""
         self._frames: Frames | None = None
         """Those of the vector that is being received, if it is compressed."""
+        self._expansion: Expansion | None = None
+        """Expands them, unless they are discarded."""
         self._writable = True
         self._write_scheduled = False
         self._head = bytearray(VECTOR_HEAD_BYTES)
@@ -334,9 +339,13 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._keep_partial()
+        self._thread.shutdown(wait=False)  # Its last jobs still run: other channels may wait for their batches.
         super().connection_lost(exc)
 
     def _keep_partial(self) -> None:
+        if self._expansion is not None:
+            fault = self._expansion.stop()  # first: another channel may resume the vector
+            self.failure = self.failure or fault
         if self._incoming is not None and self._incoming.filled:
             assert self._pending is not None
             self._partials.keep(self._peer, self._pending[1], self._incoming)
@@ -374,33 +383,48 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         while pieces < _TURN_PIECES:
             if not (self._writable and self.open and (self._sending or self._queue)):
                 return
-            pieces += self._write_pieces()
+            try:
+                written = self._write_pieces()
+            except LinkError as error:
+                self._fail(error)
+                return
+            if not written:
+                return
+            pieces += written
         self._write_scheduled = True
         asyncio.get_running_loop().call_soon(self._write_next)
 
     def _write_pieces(self) -> int:
-        """Make one write, and return the number of its pieces.
+        """Make one write, and return the number of its pieces: 0 while a thread still compresses them.
 
-        Each write may wake the peer up. So a head goes with the first bytes, and compressed pieces go several at once.
+        Each write may wake the peer up. So a head goes with the first bytes, if these are ready.
         """
         parts: list[bytes | memoryview] = []
         if not self._sending:
             slot, digest, offset, vector = self._queue.popleft()
             parts.append(self._head_of(slot, digest, offset, vector))
             self._sending = vector.view(np.uint8).data[offset:]
-        piece, self._sending = self._sending[:_PIECE_BYTES], self._sending[_PIECE_BYTES:] or None
-        body = [piece] if self._compressing is None else [*islice(self._compressing, _PIECE_BYTES // PIECE_BYTES)]
-        self._write(*parts, *body)
-        scratch.touched(piece)
+        if self._compression is None:
+            self._write(*parts, piece := self._sending[:_PIECE_BYTES])
+            scratch.touched(piece)
+            nbytes = _PIECE_BYTES
+        elif (frames := self._compression.take()) is not None:
+            self._write(*parts, frames)
+            nbytes = BATCH_BYTES
+        else:
+            if parts:
+                self._write(*parts)
+            return 0
+        self._sending = self._sending[nbytes:] or None
         if not self._sending:
-            self._compressing = None  # it holds the vector
-        return max(1, len(body))
+            self._compression = None  # it holds the vector
+        return nbytes // _PIECE_BYTES
 
     def _head_of(self, slot: Slot, digest: Digest, offset: int, vector: WireVector) -> bytes:
         """Decide whether a vector is compressed, and return the head that says so."""
         if self._compressor.pays(vector):
-            self._compressing = self._compressor.frames(vector, offset)
-        stated = offset + _COMPRESSED if self._compressing else offset
+            self._compression = Compression(vector, offset, self._thread, self._write_turn)
+        stated = offset + _COMPRESSED if self._compression else offset
         return _VECTOR_HEAD.pack(slot.step, slot.exchange, slot.sub_round, vector.nbytes, stated, digest)
 
     def _write_next(self) -> None:
@@ -442,7 +466,12 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
     @property
     def reading(self) -> bool:
         """Whether the node takes the peer's vectors now."""
-        return not self._waiting and self._throttled is None
+        return not (self._waiting or self._expanding) and self._throttled is None
+
+    @property
+    def _expanding(self) -> bool:
+        """Whether the channel must wait for the expansion of its frames."""
+        return self._expansion is not None and self._expansion.full
 
     def retry(self) -> None:
         """Ask the receiver again about a vector that it let wait."""
@@ -450,7 +479,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             self._admit()
 
     def resume(self) -> None:
-        if not (self._waiting or self._turn_over):
+        if not (self._waiting or self._expanding or self._turn_over):
             super().resume()
 
     def _next_turn(self) -> None:
@@ -467,7 +496,8 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
                 self._on_beat(step, length)
                 return
             if offset >= _COMPRESSED:
-                offset, self._frames = offset - _COMPRESSED, Frames()
+                offset -= _COMPRESSED
+                self._frames = Frames(length - offset)
             self._pending = (Slot(step, exchange, sub_round), digest, length, offset)
             self._admit()
 
@@ -501,21 +531,36 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             self._buffer = memoryview(bytearray(min(self._left, _SCRATCH_BYTES)))
             if wanted:
                 self.receiver.retransmission_needed(digest)
+        elif self._frames is not None:
+            self._expansion = Expansion(self._incoming, self._left, self._thread, self._expanded)
         if not self._left:
             self._body_updated(0)
 
     def _frame_updated(self, frames: Frames, nbytes: int) -> None:
-        piece = min(self._left, PIECE_BYTES)
         try:
-            if not frames.advance(nbytes):
-                return
-            if self._incoming is not None:
-                self._incoming.free[:piece] = frames.expanded(piece)
+            complete = frames.advance(nbytes)
         except Malformed as error:
             self._fail(error)
             return
+        if complete is None:
+            return
+        frame, piece = complete
         self._read_in_turn += piece  # a few bytes may stand for it
-        self._body_updated(piece)
+        if self._expansion is None:
+            self._body_updated(piece)
+            return
+        self._expansion.add(frame, piece)
+        if self._expanding:
+            self._stop_reading()
+
+    def _expanded(self, error: P2PNodeError | None) -> None:
+        if self._expansion is None:  # the channel has ended
+            return
+        if error is not None:
+            self._fail(error)
+        elif not self._halted:
+            self._body_updated(self._expansion.last_bytes)
+            self.resume()
 
     def _body_updated(self, nbytes: int) -> None:
         self._left -= nbytes
@@ -545,6 +590,6 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             self._fail(Malformed("a vector whose bytes do not hash to its digest"))
 
     def _expect_head(self) -> None:
-        self._pending = self._incoming = self._frames = None
+        self._pending = self._incoming = self._frames = self._expansion = None
         self._waiting = False
         self._buffer, self._filled = memoryview(self._head), 0

@@ -13,10 +13,12 @@ from p2pnode.arrays.vectors import digest_of
 from p2pnode.errors import Malformed
 from p2pnode.network.buffer_pool import RECYCLED_BYTES_MIN, BufferPool
 from p2pnode.network.channels import IncomingVector, VectorChannel
-from p2pnode.network.compression import _SHARED, FRAME_BYTES_MAX, PIECE_BYTES, Compressor, Frames
+from p2pnode.network.compression import FRAME_BYTES_MAX, PIECE_BYTES, Compressor, expanded
+from p2pnode.network.pipelines import _SHARED, BATCH_BYTES
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
+from tests.loopback import until
 from tests.p2pnode.network.test_channels import BACKLOG, HEAD_BYTES, FakeTransport, Receiver, framed, limited
 
 pytestmark = pytest.mark.long
@@ -40,8 +42,7 @@ def sent(*vectors, offset=0, compression=True):
             channel._compressor.pays = lambda vector: False
         for vector in vectors:
             channel.send(Slot(1), digest_of(vector), vector, offset)
-        for _ in range(50):
-            await asyncio.sleep(0)
+        await until(lambda: not channel._sending and not channel._queue, "all is sent")
         assert channel.bytes_sent == len(channel.transport.bytes)
         return channel.transport.bytes
 
@@ -51,7 +52,10 @@ def sent(*vectors, offset=0, compression=True):
 def receive(channel, stream, seed=0):
     async def feed(stream):
         rng = np.random.default_rng(seed)
-        while stream and channel.open:
+        while True:
+            await until(lambda: channel.transport.reading or not channel.open, "the channel reads on")
+            if not (stream and channel.open):
+                return
             room = channel.get_buffer(-1)
             taken = min(len(room), len(stream), int(2 ** rng.uniform(0, 16)))
             assert taken
@@ -66,6 +70,7 @@ def receive(channel, stream, seed=0):
 def test_compressed_and_other_vectors_arrive_whole_wherever_the_stream_is_cut(seed):
     partly_noise = np.concatenate([update(PIECE_BYTES, 256, seed), np.zeros(2 * PIECE_BYTES, np.uint8)])
     vectors = [update(PIECE_BYTES + seed - 3, seed=seed), update(9000, 256, seed), partly_noise, update(5)]
+    vectors.insert(seed % 4, update(2 * BATCH_BYTES + seed - 3, seed=seed))
     assert receive(channel_of(), sent(*vectors), seed) == [vector.tobytes() for vector in vectors]
 
 
@@ -79,13 +84,18 @@ def test_only_updates_that_shrink_are_compressed():
 def test_update_is_compressed_once_for_all_peers_and_its_frames_end_with_it(monkeypatch, take):
     pieces, frame = [], Compressor.frame
     monkeypatch.setattr(Compressor, "frame", lambda self, piece: pieces.append(len(piece)) or frame(self, piece))
-    name = id(vector := take(RECYCLED_BYTES_MIN))
+    name = id(vector := take(RECYCLED_BYTES_MIN + 2 * BATCH_BYTES))
     vector[:] = update(len(vector))
     assert [receive(channel_of(), sent(vector)) for _ in range(3)] == [[vector.tobytes()]] * 3
     assert sum(pieces) == len(vector)
     assert name in _SHARED
     del vector
     assert name not in _SHARED
+
+
+def test_codes_shrink_further_than_with_short_matches():
+    codes = np.random.default_rng(0).choice(16, PIECE_BYTES, p=[0.7] + [0.02] * 15).astype(np.uint8)
+    assert len(Compressor().frame(codes.data)) < 0.98 * len(zstd.compress(codes, 1))
 
 
 def test_frames_of_a_state_in_a_file_are_not_kept(tmp_path):
@@ -133,11 +143,7 @@ WRONG = {
 
 @pytest.mark.parametrize("head", [HEAD, struct.pack("<IBBI", 0xFD2FB528, 0x80, 13 << 3, PIECE_BYTES)])
 def test_frame_of_another_compressor_is_read_also_with_a_large_window(head):
-    frames, frame = Frames(), head + ZEROS + LAST
-    for part in (struct.pack(">I", len(frame)), frame):
-        frames.free[:] = part
-        frames.advance(len(part))
-    assert frames.expanded(PIECE_BYTES) == bytes(PIECE_BYTES)
+    assert expanded(memoryview(head + ZEROS + LAST), PIECE_BYTES) == bytes(PIECE_BYTES)
 
 
 @pytest.mark.parametrize("name", WRONG)
