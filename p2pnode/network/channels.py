@@ -21,6 +21,7 @@ from p2pnode.errors import FrameTooLarge, LinkError, Malformed, P2PNodeError, Wi
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.network.codec import MESSAGE_BYTES_MAX
 from p2pnode.network.compression import Compressor, Frames
+from p2pnode.network.health.speed import LinkSpeed
 from p2pnode.network.pipelines import BATCH_BYTES, Compression, Expansion
 from p2pnode.network.rate_limits import PeerRateLimiter
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
@@ -308,6 +309,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="compression")
         """It starts with the first long compressed vector, and ends with the connection."""
         self._compressor = Compressor()
+        self._speed = LinkSpeed()
         self._compression: Compression | None = None
         """The frames of the vector that is being sent, if it is compressed."""
         self._frames: Frames | None = None
@@ -416,13 +418,14 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
                 self._write(*parts)
             return 0
         self._sending = self._sending[nbytes:] or None
+        self._speed.wrote(len(self._sending or b""), self.transport, time.monotonic())
         if not self._sending:
             self._compression = None  # it holds the vector
         return nbytes // _PIECE_BYTES
 
     def _head_of(self, slot: Slot, digest: Digest, offset: int, vector: WireVector) -> bytes:
         """Decide whether a vector is compressed, and return the head that says so."""
-        if self._compressor.pays(vector):
+        if self._compressor.pays(vector) and not self._speed.begin(len(vector) - offset, time.monotonic()):
             self._compression = Compression(vector, offset, self._thread, self._write_turn)
         stated = offset + _COMPRESSED if self._compression else offset
         return _VECTOR_HEAD.pack(slot.step, slot.exchange, slot.sub_round, vector.nbytes, stated, digest)
