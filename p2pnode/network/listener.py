@@ -41,7 +41,6 @@ from p2pnode.network.link import (
     upgraded,
 )
 from p2pnode.network.rate_limits import ConnectionLimiter
-from p2pnode.network.relay.client import listen_at
 from p2pnode.network.relay.failures import Failure
 from p2pnode.network.routes import Routes
 from p2pnode.network.versions import WireVersions, announced_versions
@@ -164,6 +163,8 @@ class Listener:
         """Listen at each of the node's relays, unless it does so already."""
         for relay in self._routes.own:
             if relay not in self.relays:
+                from p2pnode.network.relay.client import listen_at  # Only a node with a relay loads the client.
+
                 self.relays[relay] = None
                 accept, welcome = partial(self._relayed, relay), partial(self._welcome, relay)
                 report = partial(self._report, relay)

@@ -18,7 +18,6 @@ from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError
 from p2pnode.network.addresses import try_addresses
-from p2pnode.network.relay import client
 from p2pnode.network.relay.failures import Blocked, Failure, Unreachable, Way, failure_of
 from p2pnode.network.relay.outbound import hand_over, open_direct, open_socket, proxy_for
 
@@ -58,7 +57,11 @@ class Route:
             with suppress(Blocked):  # a wrong HTTPS_PROXY must not stop direct links
                 if (proxy := proxy_for(self.address)) is not None:
                     ways.append(Way(self.address, proxy=proxy.address))
-        return ways + [client.way_through(relay) for relay in self.relays]
+        if self.relays:
+            from p2pnode.network.relay import client  # Only a node that uses a relay loads the client.
+
+            ways += map(client.way_through, self.relays)
+        return ways
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +115,8 @@ async def connect[Speaker: asyncio.BaseProtocol](
 
         try:
             if way.relay is not None:
+                from p2pnode.network.relay import client
+
                 return await shake_hands(
                     await client.call(way.relay, route.identity, route.key, route.room, seconds), way
                 )
@@ -160,6 +165,8 @@ def streams_of(connection: Connection[StreamEnd]) -> tuple[asyncio.StreamReader,
 
 async def check_relay(relay: RelayUrl, identity: NodeKey, seconds: float = 10.0) -> Failure | None:
     """Why this site cannot use a relay; None if it can. It takes no listener's place."""
+    from p2pnode.network.relay import client
+
     try:
         await client.check(relay, identity, seconds)
     except (OSError, LinkError) as error:
