@@ -37,7 +37,7 @@ def resnet() -> nn.Module:
     widths = [WIDTHS[0], *(width for width in WIDTHS for _ in range(BLOCKS))]
     layers = _convolution(3, WIDTHS[0], 3, 1), nn.ReLU(), *map(Block, widths, widths[1:])
     head = nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(WIDTHS[-1], builtin_data.LABELS)
-    return nn.Sequential(*layers, *head).to(memory_format=torch.channels_last)  # type: ignore[call-overload, no-any-return]
+    return nn.Sequential(*layers, *head).to(memory_format=torch.channels_last)
 
 
 @cache

@@ -37,8 +37,8 @@ def hide_handler_of_coverage():
 def skip_last_collection():
     """Triton would then report leaks on descriptor 2, after Python has ended. Python's own messages still arrive."""
     gc.freeze()
-    if sys.modules.get("triton") and sys.stderr and not sys.stderr.closed:
-        with suppress(OSError):
+    if sys.modules.get("triton"):
+        with suppress(OSError, ValueError, AttributeError):  # A test may have closed or replaced the stream.
             sys.stderr.flush()
             sys.stderr = os.fdopen(os.dup(2), "w", buffering=1, errors="backslashreplace", closefd=False)
             os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
