@@ -21,13 +21,16 @@ from p2pnode.arrays.vectors import ARRAYS, WireVector, digest_of_parts
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.legacy.formats import CHECKPOINT
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, Digest, Slot
-from p2pnode.system.files import make_folder, replace_file, sync, write_again, write_all
+from p2pnode.system.files import flush, make_folder, replace_file, sync, uncache, write_again, write_all
 
 type Unusable = Callable[[Path, str], None]
 """Receives the path of an unusable file, and the reason."""
 
 OUTBOX_STEPS = 2
 """Steps whose vectors the node sends again after a crash: the last, and the one before, for slower peers."""
+
+_CACHED_BYTES_MAX = 2**25
+"""A checkpoint is flushed in parts of this size, and leaves the system's cache. Only a restart reads it."""
 
 _HEADER_BYTES = struct.Struct("<Q")
 _ALIGNED_BYTES = 8
@@ -68,7 +71,7 @@ def save_checkpoint(path: Path, network: bytes, checkpoint: Checkpoint) -> None:
         network: `Genesis.first_network`, so that the model outlasts changes of the network.
     """
     metadata = {"network": network.hex(), "step": str(checkpoint.step), "version": str(CHECKPOINT.version)}
-    replace_file(path, lambda fd: _write_sealed(fd, checkpoint.tensors, metadata))
+    replace_file(path, lambda fd: _write_sealed(fd, checkpoint.tensors, metadata, uncached=True))
 
 
 def load_checkpoint(
@@ -187,7 +190,12 @@ def _slot(name: str) -> Slot | None:
 
 
 def _write_sealed(
-    fd: int, tensors: Mapping[str, WireVector], metadata: dict[str, str], digests: Mapping[str, Digest] | None = None
+    fd: int,
+    tensors: Mapping[str, WireVector],
+    metadata: dict[str, str],
+    digests: Mapping[str, Digest] | None = None,
+    *,
+    uncached: bool = False,
 ) -> None:
     """Write a safetensors file with a checksum, without the library's two copies of all tensors."""
     ordered = {name: np.asarray(tensors[name], order="C") for name in sorted(tensors)}
@@ -199,9 +207,14 @@ def _write_sealed(
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % _ALIGNED_BYTES)
     write_all(fd, _HEADER_BYTES.pack(len(text)) + text)
+    cached = 0
     for tensor in ordered.values():
         for piece in scratch.pieces(_bytes(tensor)):
             write_all(fd, piece.data)
+            if uncached and (cached := cached + len(piece)) >= _CACHED_BYTES_MAX:
+                flush(fd, metadata=False)
+                uncache(fd)
+                cached = 0
 
 
 def _read_verified(

@@ -32,7 +32,7 @@ from p2pnode.errors import DiskError, disk_errors
 from p2pnode.legacy.formats import Format
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, Slot
 from p2pnode.storage.journal import RecordFile
-from p2pnode.system.files import exists, flush, make_folder, sync, write_again, write_all
+from p2pnode.system.files import exists, flush, make_folder, sync, uncache, write_again, write_all
 
 FORMAT = Format("rounds", 2)
 
@@ -330,6 +330,8 @@ class RoundLog(RecordFile):
                 file.size += len(head) + len(data)
                 file.steps.add(slot.step)
             flush(fd, metadata=False)
+            if SHARED_BYTES_MAX <= max(len(record.data) for record in records) < LARGE_BYTES:
+                uncache(fd, before)  # The round reads these records from memory.
         finally:
             os.close(fd)
         # A new file survives a crash only once its entry in the folder is durable, too.

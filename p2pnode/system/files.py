@@ -8,7 +8,7 @@ import errno
 import fcntl
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 
@@ -19,6 +19,9 @@ UNFINISHED = ".new"
 
 _CHUNK_BYTES = 2**20
 """`write_again` holds this many bytes at once. They are whole pages, so the system reads nothing to complete one."""
+
+_WRITE_BYTES = 2**16
+"""The most bytes of one write. Linux caches larger ones in large pages, which a virtual machine must often ask for."""
 
 _REQUESTED: ContextVar[tuple[Path, ...]] = ContextVar("requested", default=())
 
@@ -149,6 +152,16 @@ def flush(fd: int, *, metadata: bool = True) -> None:
         os.fdatasync(fd)
 
 
+def uncache(fd: int, start: int = 0) -> None:
+    """Lets the system reuse the memory that caches a file's flushed bytes from `start` on, if it can.
+
+    Otherwise each write takes new memory. That is slow in a virtual machine, and displaces the site's cached data.
+    """
+    if hasattr(os, "posix_fadvise"):
+        with suppress(OSError):
+            os.posix_fadvise(fd, start, 0, os.POSIX_FADV_DONTNEED)
+
+
 @contextmanager
 def _opened(path: Path, flags: int, mode: int = 0o600) -> Iterator[int]:
     """Opens a file descriptor for the block, and closes it afterwards. A new file gets `mode`, less the umask."""
@@ -163,4 +176,4 @@ def write_all(fd: int, data: bytes | memoryview) -> None:
     """Writes all of `data` to a file descriptor, in several system calls if necessary, without flushing it."""
     view = memoryview(data)
     while view:
-        view = view[os.write(fd, view) :]
+        view = view[os.write(fd, view[:_WRITE_BYTES]) :]
