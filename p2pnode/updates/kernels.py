@@ -263,6 +263,8 @@ def _nesterov(keeps_unchanged: bool) -> llvm.Kernel:
 
         def lanes(position: Value) -> None:
             addresses = [at(builder, vector, position, _FLOAT) for vector in vectors]
+            for address in addresses[:2]:
+                llvm.prefetch_ahead(builder, address, 4 * LANES)
             w, m, g = (builder.load(address, typ=_FLOATS, align=1) for address in addresses)
             m = builder.fadd(builder.fmul(inherited, m), g)
             m = builder.fsub(builder.fadd(m, _FLOATS(NEGLIGIBLE)), _FLOATS(NEGLIGIBLE))

@@ -124,6 +124,20 @@ class UpdateFormat:
             reader.decode(span, vector[span.start : padded(span.stop)])
         return vector[: self.length]
 
+    def with_seams(self, payload: Bytes) -> Bytes | None:
+        """Returns a payload of this format for one that was stored before there were seams, or None if it is invalid.
+
+        Both decode alike. Further bytes may follow the given one.
+        """
+        whole = self.blocks(payload, slice(0, self.length))
+        if len(payload) < self._seams_start or not self.codec.is_valid(whole):
+            return None
+        seams = np.empty(BLOCK * len(self._seams), np.float32)
+        if len(seams):
+            codes = whole.reshape(-1, self.codec.block_bytes)[self._seams].ravel()
+            Encoded(self.codec, len(seams), [codes], [codes], np.full(len(self._seams), -1, np.int32)).decode(seams)
+        return np.concatenate([payload[: self._seams_start], seams.view(np.uint8)])
+
     def sample(self, payloads: Sequence[Bytes], coordinates: NDArray[np.int64]) -> Vector:
         """Returns a few coordinates of each valid payload, as rows. It decodes only the blocks that hold them."""
         blocks, places = np.unique(coordinates // BLOCK, return_inverse=True)

@@ -36,6 +36,9 @@ PREFETCH = 128
 In measurements with 10, 26 and 64 rows, 512 was no better, and 0 was a third slower.
 """
 
+_AHEAD_BYTES = 2048
+"""The distance of `prefetch_ahead`."""
+
 SUMMED_AT_ONCE = 32
 """The number of float64 totals (weighted sums times coordinates) that a kernel accumulates together.
 
@@ -500,7 +503,7 @@ def prefetch(builder: Value, address: Value) -> None:
 
 def prefetch_ahead(builder: Value, address: Value, nbytes: int) -> None:
     """Emits hints for a loop that reads `nbytes` at `address` in each turn. A CPU by itself follows only a few rows."""
-    for offset in range(8 * nbytes, 9 * nbytes, 64):
+    for offset in range(_AHEAD_BYTES, _AHEAD_BYTES + nbytes, 64):
         prefetch(builder, at(builder, address, offset, ir.IntType(8)))
 
 

@@ -27,8 +27,8 @@ ROWS, COLUMNS = 32, 128
 MAGNITUDE_MAX = 1e15
 """A judge clamps folded numbers to this size, since the products of larger ones could overflow."""
 
-_SPAN = 2**18
-"""So many numbers of a vector are folded at once, while they are in the processor's cache."""
+_SPAN = 2**20
+"""So many numbers of a vector are folded at once. The more rows they hold, the fewer sums must be scattered."""
 
 
 class Stack(NamedTuple):

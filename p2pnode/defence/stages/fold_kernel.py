@@ -66,6 +66,8 @@ def _kernel() -> llvm.Kernel:
                     address = at(
                         builder, at(builder, numbers, column, _FLOAT), load_at(builder, starts, row, _WORD), _FLOAT
                     )
+                    for offset in range(STRIP, 2 * STRIP, 16):
+                        llvm.prefetch(builder, at(builder, address, offset, _FLOAT))
                     signs = splat(builder, sign(row_signs, row), STRIP)
                     return [builder.fadd(total[0], builder.fmul(builder.load(address, typ=_FLOATS, align=1), signs))]
 

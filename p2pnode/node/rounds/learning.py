@@ -228,9 +228,9 @@ class LearningReplica:
     def replay(self, rounds: Iterable[Mapping[PeerId, Payload]]) -> None:
         """Applies today's rule to the rounds that were decided after the checkpoint, before the upgrade.
 
-        Their payloads begin like today's, with the update and any gradient sizes. Masked updates cannot be replayed,
-        nor can those of a codec whose blocks have changed. The rule's memory then begins anew, so that the state can
-        equal that of a member that has not crashed.
+        Their payloads begin with the update, which lacks only its seams. Masked updates cannot be replayed, nor can
+        those of a codec whose blocks have changed. The rule's memory then begins anew, so that the state can equal that
+        of a member that has not crashed.
         """
         takeover, update = self.takeover, self.update
         assert takeover is not None
@@ -238,10 +238,11 @@ class LearningReplica:
         for updates in rounds:
             if (slot := takeover.position).exchange != TRAINING or not isinstance(update, PlainUpdateSection):
                 break
-            agreed = self.agreed(slot, updates)
-            if not all(map(update.is_valid, agreed.parts(update).values())):
+            sent = self.effective(slot, updates)
+            parts = {one: part for one in sent if (part := self.model.format.with_seams(sent[one])) is not None}
+            if len(parts) < len(sent):
                 break
-            self.model.advance(slot.step, agreed.parts(update), update.sizes_in(agreed))
+            self.model.advance(slot.step, parts)
             self.model.enter_into_judges()
             takeover.position = self.plan.after(slot)
         for name, array in blank.items():

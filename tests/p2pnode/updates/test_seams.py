@@ -85,3 +85,13 @@ def test_overflowed_residual_saturates_and_only_nan_is_invalid(codec, number, pl
     residual[place] = number
     assert form.is_valid(form.take(residual, Claim())) != np.isnan(number)
     assert np.isnan(number) or abs(residual).max() < 2.0**40
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_payload_from_before_the_seams_keeps_its_numbers(codec):
+    plain, form = UpdateFormat(codec, 300), UpdateFormat(codec, 300, [(100,), (190,), (10,)])
+    old = plain.encode(np.random.default_rng(0).standard_normal(300, np.float32), Claim(3, 4))
+    new = form.with_seams(np.concatenate([old, np.full(2000, 7, np.uint8)]))
+    assert (form.is_valid(new), form.claim(new)) == (True, (3, 4))
+    assert np.array_equal(form.decode(new), plain.decode(old))
+    assert form.with_seams(old[:-1]) is None

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, Statements
+from p2pnode.defence.stages.fold import _SPAN as SPAN
 from p2pnode.defence.stages.fold import COLUMNS, ROWS, Fold
 from p2pnode.defence.updates import ShortenedUpdates, Updates
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.updates.codecs import CODECS
-from p2pnode.updates.kernels import SPAN
 from p2pnode.updates.payload import Claim, UpdateFormat
 from tests.p2pnode.aggregation.test_gradient_sizes import whole
 
