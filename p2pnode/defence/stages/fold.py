@@ -16,8 +16,8 @@ from blake3 import blake3
 
 from p2pnode.aggregation.gradient_sizes import rectangles
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
-from p2pnode.defence.stages.fold_kernel import STRIP, Groups, Side
 from p2pnode.defence.updates import Updates
+from p2pnode.updates.folding import STRIP, Groups, Side
 from p2pnode.updates.kernels import chunks, padded
 from p2pnode.updates.payload import Reader, Shapes
 

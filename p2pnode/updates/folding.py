@@ -1,4 +1,4 @@
-"""Compiles the pass by which `fold` adds up a span of a vector.
+"""Compiles the pass by which a judge folds a span of a vector; see `p2pnode.defence.stages.fold`.
 
 Rows of a matrix that have the same place are added first, with vector instructions. Only their sum is then scattered to
 the places of its columns, one number at a time.
