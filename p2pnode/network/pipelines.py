@@ -1,6 +1,6 @@
 """Compresses and expands long vectors in threads, while the event loop sends and receives their other frames.
 
-Each channel has its own thread, so no peer's flood delays another's vector. No job waits for the loop or a peer.
+Each channel has its own thread, and a bounded queue of frames. No job waits for the loop or a peer.
 """
 
 import asyncio
@@ -188,8 +188,8 @@ class Expansion:
                     self._target.free[:nbytes] = expanded(frame, nbytes)
                 except Malformed as fault:
                     return fault
-                except MemoryError:
-                    return LinkError("no memory to expand a vector")
+                except Exception as error:  # such as a lack of memory; the channel must not wait for this job for ever
+                    return LinkError(f"cannot expand a vector: {error!r}")
                 if last:
                     self.last_bytes = nbytes
                 else:

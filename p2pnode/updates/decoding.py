@@ -5,7 +5,7 @@ One call handles a whole span (`kernels.SPAN` numbers), so threads rarely wait f
 """
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from llvmlite import ir
@@ -57,7 +57,7 @@ class Encoded(NamedTuple):
         count = padded(self.length) // BLOCK
         assert all(one.nbytes == count * self.codec.block_bytes for one in self.blocks)
         assert not self.blocks or self.seam_of.nbytes == 4 * count
-        arrays = (self.seam_of, *self.blocks, *self.seams)
+        arrays: list[NDArray[Any]] = [self.seam_of, *self.blocks, *self.seams]
         assert all(one.flags.c_contiguous for one in arrays)
         return np.array([self.length, len(self.blocks), *(one.ctypes.data for one in arrays)], np.uint64)
 

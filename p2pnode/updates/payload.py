@@ -21,8 +21,8 @@ from p2pnode.aggregation.kernels import threads
 from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
-from p2pnode.updates.codecs import CODECS, FINEST, FLOATS
-from p2pnode.updates.codecs.codec import Bytes, Codec
+from p2pnode.updates.codecs import CODECS, FLOATS
+from p2pnode.updates.codecs.codec import Bytes, Flags
 from p2pnode.updates.decoding import Encoded
 from p2pnode.updates.kernels import BLOCK, CHUNK, SPAN, chunks, padded, span_buffer, spans, whole_blocks
 from p2pnode.updates.products import write_products
@@ -69,7 +69,7 @@ class UpdateFormat:
     """
 
     def __init__(self, codec: str, length: int, shapes: Shapes = ()) -> None:
-        self.codec, self._finest = CODECS[codec], FINEST[codec]
+        self.codec = CODECS[codec]
         self.length, self.shapes = length, shapes
         ends = accumulate(map(math.prod, shapes)) if self.codec is not FLOATS else ()
         self._seams = np.array(sorted({end // BLOCK for end in ends if end % BLOCK and end < length}), np.intp)
@@ -108,14 +108,14 @@ class UpdateFormat:
             out: a contiguous array of shape (nbytes,) that receives the payload and is returned. By default a new one
                 is allocated.
         """
-        return self._encode(self.codec, vector, claim, out, subtracts=False)
+        return self._encode(vector, claim, out, None)
 
-    def take(self, residual: Vector, claim: Claim, out: Bytes | None = None, *, finest: bool = False) -> Bytes:
+    def take(self, residual: Vector, claim: Claim, out: Bytes | None = None, is_fine: Flags | None = None) -> Bytes:
         """Encodes `residual` as an update, returns the payload, and leaves only the encoding's error in `residual`.
 
-        With `finest`, `int2` uses all four bits of its blocks. The other arguments are those of `encode`.
+        In the blocks that `is_fine` marks, `int2` uses all four bits. The other arguments are those of `encode`.
         """
-        return self._encode(self._finest if finest else self.codec, residual, claim, out, subtracts=True)
+        return self._encode(residual, claim, out, np.zeros(len(self._seam_of), bool) if is_fine is None else is_fine)
 
     def decode(self, payload: Bytes) -> Vector:
         """Decodes a valid payload, and returns the whole update as a new float32 vector of shape (d,)."""
@@ -186,28 +186,30 @@ class UpdateFormat:
         threads.share(multiply, spans(wave.stop - wave.start))
         return table
 
-    def _encode(self, codec: Codec, vector: Vector, claim: Claim, out: Bytes | None, *, subtracts: bool) -> Bytes:
+    def _encode(self, vector: Vector, claim: Claim, out: Bytes | None, is_fine: Flags | None) -> Bytes:
         """Encodes the claim and the vector into a payload, and returns it.
 
-        If `subtracts` is true, the decoded payload is subtracted from `vector` in place, which leaves the encoding's
-        error.
+        With `is_fine`, the decoded payload is subtracted from `vector` in place, which leaves the encoding's error.
         """
         payload = np.empty(self.nbytes, np.uint8) if out is None else out
         assert (vector.shape, payload.shape, payload.dtype) == ((self.length,), (self.nbytes,), np.dtype(np.uint8))
         _CLAIM.pack_into(payload.data, 0, *claim)
 
         exact = payload[self._seams_start :].reshape(-1, FLOATS.block_bytes)
-        write, write_seams = (codec.take, FLOATS.take) if subtracts else (codec.encode, FLOATS.encode)
 
         def encode(left: Iterator[slice]) -> None:
             for span in left:
                 part, blocks = vector[span], self.blocks(payload, span)
                 values = whole_blocks(np.ascontiguousarray(part, np.float32))
-                first, stop = self._seams.searchsorted([span.start // BLOCK, padded(span.stop) // BLOCK])
-                rows, seams = values.reshape(-1, BLOCK), self._seams[first:stop] - span.start // BLOCK
-                write_seams(rows[seams].ravel(), exact[first:stop].ravel())
-                write(values, blocks)
-                if subtracts:
+                begin, end = span.start // BLOCK, padded(span.stop) // BLOCK
+                first, stop = self._seams.searchsorted([begin, end])
+                rows, seams = values.reshape(-1, BLOCK), self._seams[first:stop] - begin
+                if is_fine is None:
+                    FLOATS.encode(rows[seams].ravel(), exact[first:stop].ravel())
+                    self.codec.encode(values, blocks)
+                else:
+                    FLOATS.take(rows[seams].ravel(), exact[first:stop].ravel())
+                    self.codec.take(values, blocks, is_fine[begin:end])
                     rows[seams] = 0
                     if values is not part:
                         part[:] = values[: len(part)]

@@ -83,7 +83,7 @@ def _keeps_rule(old: Choices, new: Choices) -> bool:
 def _keeps_codec(old: Choices, new: Choices) -> bool:
     """The default is chosen anew. In `trimmed`, any other codec gives way to a wire, to slices and to circles."""
     if new.rounds or not with_recipe(old, new):
-        return _with_masks(old, new) and old.codec != consensus.codec_for(old.steps)
+        return _with_masks(old, new) and old.codec not in (consensus.DEFAULT_CODEC, consensus.codec_for(old.steps))
     is_default = differences.resolved_codec(old.codec, old.facts.f) == differences.default_codec(old)
     return not is_default and "wire" not in new.given and differences.allows(new)
 

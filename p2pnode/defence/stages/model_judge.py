@@ -17,9 +17,10 @@ from numpy.typing import NDArray
 from p2pnode.aggregation.reproducible import clipping, squared_distances
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.defence.stages.accounts import Accounts, lowered_prior
-from p2pnode.defence.stages.fold import MAGNITUDE_MAX, Fold, Shapes
+from p2pnode.defence.stages.fold import MAGNITUDE_MAX, Fold
 from p2pnode.defence.stages.judge import Judge
 from p2pnode.protocols.header import PeerId
+from p2pnode.updates.payload import Shapes
 
 FAR = 4
 """A model counts as if it were at most so many radii from the central one.

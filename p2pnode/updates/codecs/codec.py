@@ -11,6 +11,7 @@ from p2pnode.aggregation.kernels.llvm import Value
 from p2pnode.arrays.vectors import Vector
 
 type Bytes = NDArray[np.uint8]
+type Flags = NDArray[np.bool_]
 
 MAGNITUDE_MAX = 2.0**40
 """The largest magnitude that a number in a valid encoded update can have.
@@ -47,10 +48,11 @@ class Codec(Protocol):
         that fail it.
         """
 
-    def take(self, values: Vector, out: Bytes) -> None:
+    def take(self, values: Vector, out: Bytes, is_fine: Flags) -> None:
         """Encodes like `encode`, and leaves only the rounding error in `values`.
 
-        What exceeds `MAGNITUDE_MAX` is dropped, because a remainder that is never sent could add up to infinity.
+        `is_fine` marks the blocks in which a coarse codec may use all of its bits. Infinity saturates too, and what
+        exceeds `MAGNITUDE_MAX` is dropped, because a remainder that is never sent could overflow.
         """
 
     def write_decode(self, builder: Value, numbers: Value, block: Value) -> None:

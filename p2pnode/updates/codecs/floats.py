@@ -5,7 +5,7 @@ from llvmlite import ir
 
 from p2pnode.aggregation.kernels.llvm import Value
 from p2pnode.arrays.vectors import Vector
-from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec, Flags
 from p2pnode.updates.kernels import BLOCK
 
 _LARGEST = int(np.float32(MAGNITUDE_MAX).view(np.uint32))
@@ -21,7 +21,7 @@ class Floats(Codec):
         # Clipping has made infinities finite. They are restored, so that the payload is invalid.
         np.copyto(out.view("<f4"), values, where=np.isinf(values))
 
-    def take(self, values: Vector, out: Bytes) -> None:
+    def take(self, values: Vector, out: Bytes, is_fine: Flags | None = None) -> None:
         np.clip(values, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=out.view("<f4"))
         values.fill(0)
 

@@ -20,6 +20,7 @@ from p2pnode.aggregation.kernels.llvm import (
     Value,
     at,
     cached,
+    load_at,
     pairwise_sum,
     prefetch_ahead,
     reduced,
@@ -27,7 +28,7 @@ from p2pnode.aggregation.kernels.llvm import (
     type_index,
 )
 from p2pnode.arrays.vectors import Vector
-from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec, Flags
 from p2pnode.updates.kernels import BLOCK, compiled, for_each, run
 
 _SCALE_BYTES = 2
@@ -55,11 +56,14 @@ class Integers(Codec):
         coarseness: raises the scale to this multiple of the block's root mean square, which bounds the codes' entropy.
             It never passes the largest magnitude, so that error feedback sends every number in the end.
         compressed_bits: what a number then usually takes on a link.
+        refines: whether `take` leaves the coarseness out in the blocks that its caller marks.
     """
 
-    def __init__(self, bits: int, coarseness: float = 0.0, compressed_bits: float | None = None) -> None:
+    def __init__(
+        self, bits: int, coarseness: float = 0.0, compressed_bits: float | None = None, *, refines: bool = False
+    ) -> None:
         assert bits in (4, 8)
-        self._coarseness = coarseness
+        self._coarseness, self._refines = coarseness, refines
         self.block_bytes = _SCALE_BYTES + BLOCK * bits // 8
         self.compressed_bytes = self.block_bytes if compressed_bits is None else round(BLOCK * compressed_bits / 8)
         self._packed = bits == 4
@@ -67,10 +71,10 @@ class Integers(Codec):
         self._scale_max = MAGNITUDE_MAX / self._zero
 
     def encode(self, values: Vector, out: Bytes) -> None:
-        self._run(self._encoder(subtracts=False), values, out)
+        self._run(self._encoder(subtracts=False), values, out, np.zeros(len(values) // BLOCK, bool))
 
-    def take(self, values: Vector, out: Bytes) -> None:
-        self._run(self._encoder(subtracts=True), values, out)
+    def take(self, values: Vector, out: Bytes, is_fine: Flags) -> None:
+        self._run(self._encoder(subtracts=True), values, out, is_fine & self._refines)
 
     def is_valid(self, data: Bytes) -> bool:
         # Only the scales need a check, since every code is valid. Compared as unsigned integers, negative scales,
@@ -94,19 +98,23 @@ class Integers(Codec):
         places: NDArray[np.intp] = blocks[rows] * BLOCK + positions
         return places
 
-    def _run(self, encoder: Kernel, values: Vector, out: Bytes) -> None:
+    def _run(self, encoder: Kernel, values: Vector, out: Bytes, is_fine: Flags) -> None:
+        assert len(values) == BLOCK * len(is_fine)
         assert (values.dtype, out.nbytes) == (np.dtype(np.float32), len(values) // BLOCK * self.block_bytes)
-        run(encoder, len(values), values, out, np.empty(BLOCK, np.float32))
+        run(encoder, len(values), values, out, is_fine, np.empty(BLOCK, np.float32))
 
     @cached
     def _encoder(self, *, subtracts: bool) -> Kernel:
-        def write(builder: Value, _: Value, length: Value, values: Value, data: Value, sent: Value) -> None:
+        def write(
+            builder: Value, _: Value, length: Value, values: Value, data: Value, flags: Value, sent: Value
+        ) -> None:
             def block(position: Value) -> None:
                 numbers, codes = at(builder, values, position, _FLOAT), self.block_at(builder, data, position)
                 prefetch_ahead(builder, numbers, 4 * BLOCK)
                 if subtracts:
                     _change_halves(builder, numbers, lambda _, values: _saturated(builder, values))
-                self.write_encode(builder, numbers, codes)
+                flag = load_at(builder, flags, builder.udiv(position, type_index(BLOCK)), _BYTE)
+                self.write_encode(builder, numbers, codes, builder.trunc(flag, ir.IntType(1)))
                 if subtracts:
                     self.write_decode(builder, sent, codes)
                     _change_halves(
@@ -115,15 +123,18 @@ class Integers(Codec):
 
             for_each(builder, length, BLOCK, block)
 
-        return compiled(write, 3)
+        return compiled(write, 4)
 
     def block_at(self, builder: Value, data: Value, position: Value) -> Value:
         """Emits code that returns the address of the encoded block whose first number has this position."""
         offset = builder.mul(builder.udiv(position, type_index(BLOCK)), type_index(self.block_bytes))
         return at(builder, data, offset, _BYTE)
 
-    def write_encode(self, builder: Value, numbers: Value, block: Value) -> None:
-        """Emits code that quantizes the 128 floats at the address `numbers` into the bytes at the address `block`."""
+    def write_encode(self, builder: Value, numbers: Value, block: Value, is_fine: Value = None) -> None:
+        """Emits code that quantizes the 128 floats at the address `numbers` into the bytes at the address `block`.
+
+        A codec with a coarseness needs the condition `is_fine`, under which it takes its finest steps.
+        """
         scale, codes = block, at(builder, block, _SCALE_BYTES, _BYTE)
         halves = [_half(builder, numbers, half) for half in (0, 1)]
         whole = builder.load(numbers, typ=ir.VectorType(_FLOAT, BLOCK), align=1)
@@ -131,7 +142,9 @@ class Integers(Codec):
         wanted = builder.fdiv(builder.bitcast(largest, _FLOAT), _FLOAT(level_max))
         if self._coarseness:
             coarse = builder.fmul(_root_mean_square(builder, whole), _FLOAT(self._coarseness))
-            wanted = _between(builder, coarse, wanted, builder.bitcast(largest, _FLOAT))
+            wanted = builder.select(
+                is_fine, wanted, _between(builder, coarse, wanted, builder.bitcast(largest, _FLOAT))
+            )
         wanted = _clamped(builder, wanted, 2.0**-100, self._scale_max)
         # The scale is rounded up to bfloat16, so that the codes still reach the largest magnitude.
         short = builder.lshr(builder.add(builder.bitcast(wanted, _WORD), _WORD(0xFFFF)), _WORD(16))

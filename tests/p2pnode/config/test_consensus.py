@@ -110,7 +110,7 @@ def test_new_genesis_names_its_rule(tmp_path):
 def test_new_genesis_states_the_revision_and_a_later_one_is_refused(tmp_path, name):
     values = json.loads(found_network(tmp_path, 1, recipe={"name": name})[0].text)
     assert values["recipe"]["revision"] == 11
-    values["recipe"]["revision"] = 11
+    values["recipe"]["revision"] = 12
     with raises("settings.invalid", match="upgrade p2pnode"):
         Genesis.checked(values, "genesis")
 

@@ -123,7 +123,7 @@ def test_file_is_written_again_in_place_and_in_bounded_pieces(path, monkeypatch)
     inode = path.stat().st_ino
     monkeypatch.setattr(os, "write", lambda fd, data: (written.append(len(data)), write(fd, data))[1])
     write_again(path)
-    assert written == [2**20, 2**20, 5]
+    assert written == [2**16] * 32 + [5]
     assert (path.read_bytes(), path.stat().st_ino) == (content, inode)
 
 

@@ -38,3 +38,18 @@ def test_only_shrunk_updates_and_the_last_one_take_more_than_two_bits():
         sender.residual += length * random.standard_normal(form.length)
         levels.append(len(np.unique(form.decode(sender.take(step, Claim()))[:128])))
     assert [step for step, count in enumerate(levels) if count > 8] == [4, 5, 8]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_tensor_is_sent_alike_in_each_round_whatever_the_others_do(seed):
+    random = np.random.default_rng(seed)
+    sizes = random.choice([0, 1, 100, 128, 300, 1000], 6)
+    sizes[2] += 500
+    form, own = UpdateFormat("int2", sizes.sum(), sizes[:, None].tolist()), slice(sizes[:2].sum(), sizes[:3].sum())
+    senders = [ErrorFeedback(form, 8, np.zeros(form.length, np.float32)) for _ in range(2)]
+    for step in range(8):
+        updates = random.standard_normal((2, form.length)) * [[1], [100 * 0.1**step]]
+        updates[:, own] = random.choice([0.2, 1]) * updates[0, own]
+        for sender, update in zip(senders, updates, strict=True):
+            sender.residual += update
+        assert np.array_equal(*(form.decode(sender.take(step, Claim()))[own] for sender in senders))

@@ -33,13 +33,13 @@ STEPS = 4
 class Gate:
     """Holds up the calls of a function in the nodes' threads, from `close` until `open`."""
 
-    def __init__(self, monkeypatch, owner, name):
+    def __init__(self, monkeypatch, owner, name, only=lambda *_: True):
         self._open, self._entered, true = threading.Event(), threading.Semaphore(0), getattr(owner, name)
         self.open, self.close = self._open.set, self._open.clear
         self.open()
 
         def held(*arguments):
-            if not self._open.is_set():
+            if only(*arguments) and not self._open.is_set():
                 self._entered.release()
                 assert self._open.wait(PATIENCE_S), "the script has waited for this call"
             return true(*arguments)
@@ -100,7 +100,8 @@ def test_scripts_train_while_the_judges_work_and_end_with_the_same_bits(tmp_path
     homes = homes_for(model, tmp_path / "early", 4, 1, rounds=6)
     twins = [Home(shutil.copytree(home.path, tmp_path / "waiting" / home.path.name)) for home in homes]
     with monkeypatch.context() as patch:
-        gate = gate_after_update(patch, Judge, "enter", step=1)
+        gate = Gate(patch, Judge, "enter", only=lambda _, pulls: pulls.updates.step == 1)
+        gate.close()
         early = results(started(site, index, home, gate) for index, home in enumerate(homes))
     monkeypatch.setattr(LoopLearner, "release", lambda *_: None)
     waiting = results(started(site, index, home, None) for index, home in enumerate(twins))

@@ -157,9 +157,7 @@ def test_false_update_overstates_its_samples_where_the_members_state_any(monkeyp
         return advance(model, step, updates, *stated)
 
     monkeypatch.setattr(CommonModel, "advance", record)
-    monkeypatch.setattr(
-        UpdateFormat, "take", lambda form, update, _, *rest, **kw: take(form, update, Claim(1, 9), *rest, **kw)
-    )
+    monkeypatch.setattr(UpdateFormat, "take", lambda form, update, _, *rest: take(form, update, Claim(1, 9), *rest))
     options = Options(local_steps=1)
     perform(TrialSettings(recipe="consensus", nodes=4, byzantine=1, attack="ipm", steps=1, options=options).trial())
     assert samples[0] == [9, 9, 9, 10**12]
