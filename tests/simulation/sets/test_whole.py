@@ -45,7 +45,7 @@ def begins_without_its_peers(patch):
 
 def test_sets_keep_their_guarantees_against_forged_decisions_outages_and_late_changes():
     events = Counter()
-    for whole in map(WholeSet, (7, 12, 33)):
+    for whole in map(WholeSet, (7, 105, 33)):
         whole.run()
         events += whole.events
     assert events.keys() >= {"forged decisions", "outages", "returns to stuck peers", "returns with a change"}
