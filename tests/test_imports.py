@@ -15,6 +15,7 @@ ROOT = Path(__file__).parents[1]
 
 MAY_USE_LOADED_MODULES = {
     "p2pnode.node.final_weights.pretrained": "finds peft, which made the model",
+    "p2pnode.system.last_collection": "finds Triton, whose classes must be freed at the exit",
     "p2pnode.system.start_directory": "finds the script's file",
     "p2pnode.testbed.testnet.fork_server": "lists what a task has imported",
     "p2pnode.training.datasets.randomness": "finds the module of an object's class",

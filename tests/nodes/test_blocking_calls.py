@@ -49,6 +49,7 @@ BLOCKING = {
     "network.relay.outbound:_context": ("The first link through a relay needs the root certificates.", INSTALLED),
     "network.relay.outbound:open_direct": ("It parses a numeric address.", NOTHING),
     "network.relay.client:_bridge": ("It shuts down a socket that does not block.", NOTHING),
+    "network.channels:VectorChannel.connection_lost": ("It tells its thread to end, with `wait=False`.", NOTHING),
     "network.relay.client:_hung_up": ("It polls with a timeout of 0.", NOTHING),
     # These come before the first link.
     "monitoring.home_server:HomeServer.start": ("It writes the admin address.", CACHE),

@@ -51,7 +51,7 @@ def mean(vectors: Rows) -> Tensor:
     rows = each(vectors)
     out = torch.empty_like(rows[0], memory_format=torch.contiguous_format)
     for block in blocks(out):
-        out[block] = _average([row[block] for row in rows])
+        out[block] = _rounded(_average([row[block] for row in rows]), out)
     return out
 
 
@@ -111,7 +111,7 @@ def combine_rows(vectors: Rows, weights: Weights) -> Tensor:
     first = vectors[0]
     shares, out = torch.from_numpy(weights).to(first.device), first.new_empty(len(weights), len(first))
     for block in blocks(first):
-        out[:, block] = (shares @ stack_rows(vectors, block).double()).to(out.dtype)
+        out[:, block] = _rounded(shares @ stack_rows(vectors, block).double(), out)
     return out
 
 
@@ -158,10 +158,10 @@ def _mean_of_ranks(vectors: Rows, first: int, stop: int, weights: Weights | None
     if compiled := kernels(vectors):
         return compiled.mean_of_ranks(vectors, first, stop, **options)
     if vectors[0].numel() <= max(SORTED_MAX, SORTED_PER_ROW * len(vectors)) and vectors[0].dtype != torch.float64:
-        return stack_rows(vectors).sort(dim=0).values[first:stop].double().mean(dim=0).to(vectors[0].dtype)
+        return _rounded(stack_rows(vectors).sort(dim=0).values[first:stop].double().mean(dim=0), vectors[0])
     out = torch.empty_like(vectors[0], memory_format=torch.contiguous_format)
     for block in blocks(out):
-        out[block] = _average(ranks(stack_rows(vectors, block), first, stop))
+        out[block] = _rounded(_average(ranks(stack_rows(vectors, block), first, stop)), out)
     return out
 
 
@@ -177,7 +177,7 @@ def _mean_around_ranks(vectors: Rows, first: int, stop: int, keep: int, weights:
     for block in blocks(out):
         ordered = stack_rows(vectors, block).double().sort(dim=0).values
         centre = reduce(torch.add, ordered[first:stop]) / (stop - first)
-        out[block] = reduce(torch.add, _nearest(ordered, centre, keep)) / keep
+        out[block] = _rounded(reduce(torch.add, _nearest(ordered, centre, keep)) / keep, out)
     return out
 
 
@@ -194,6 +194,11 @@ def _nearest(ordered: Tensor, centre: Tensor, keep: int) -> list[Tensor]:
         # Where the window stays, its lowest value replaces the one above it. So the last `keep` values are the result.
         values[high] = torch.where(moves, values[high], values[low])
     return values[-keep:]
+
+
+def _rounded(wide: Tensor, like: Tensor) -> Tensor:
+    """Round float64 to the dtype of `like` by way of float32, as the kernels do. Torch's releases differ in that."""
+    return wide if like.dtype == torch.float64 else wide.float().to(like.dtype)
 
 
 def _average(rows: Sequence[Tensor]) -> Tensor:
